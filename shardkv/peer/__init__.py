@@ -7,6 +7,8 @@ tokens                         who may call
 disk, first_format             opens, repairs and watches the disk
 disk_views, exports            the disk for callers that cannot read its files
 shard_views                    a shard as of one moment, for a backup
+past, past_format              the undo log for `inspect`
+initial_copy                   which flushes that log leaves out
 kvsrv                          a single server without Raft
 kvsrv_direct, kvsrv_shared     the same as an embedded store, of one process or of several
 suspends                       a clock that counts the time in which the machine sleeps

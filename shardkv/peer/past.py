@@ -9,10 +9,13 @@ killed peer leaves no gap. It is not synced, and no client waits for it.
 from __future__ import annotations
 
 import threading
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import filterfalse
 
+from shardkv.machine.shards import SHARDS
+from shardkv.peer.initial_copy import InitialCopy
 from shardkv.peer.past_format import Kind, checkpoint, frame
 from shardkv.raftlog.codec import pack_entry
 from shardkv.raftlog.rsm import Rsm
@@ -24,6 +27,8 @@ from shardkv.store.space import DISK_RESERVE_BYTES
 
 SPARE_BYTES = 4 * DISK_RESERVE_BYTES
 """The past shrinks to leave this much of the disk free, which is more than any space alarm needs."""
+LARGE_COPY_SHARE = 128
+"""An initial copy is large if its unfinished shards exceed the budget divided by this."""
 FRAME_BYTES, FRAME_ITEMS = 256 << 10, 2048
 """A frame ends when it has reached either. Old values are never all in memory: a few deletes can remove gigabytes."""
 
@@ -37,6 +42,7 @@ class PastKeeper:
         """Why the last flush was not recorded; "" if it was."""
         self._files, self._tables = files, tables
         self._segments: Segments | None = None
+        self._initial_copy = InitialCopy(budget // LARGE_COPY_SHARE)
         self._lock = threading.Lock()
 
     def attach(self, rsm: Rsm) -> None:
@@ -71,9 +77,19 @@ class PastKeeper:
     def _record(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers, write: Callable[[], None]) -> None:
         """See `Rsm.record_flush`."""
         with self._lock:
-            self.problem = self._append(self._before(txn, entries, changes), begins=True)
+            self.problem = self._left_out(txn, changes) or self._append(
+                self._before(txn, entries, changes), begins=True
+            )
             write()
             self.problem = self.problem or self._append(self._after(txn), begins=False)
+
+    def _left_out(self, txn: ReadTxn, changes: Layers) -> str:
+        """Why this flush is not to be recorded, or ""."""
+        try:
+            copying = SHARDS in changes and self._initial_copy.continues_after(txn, changes[SHARDS].writes)
+        except StoreError as error:
+            return str(error)
+        return "the group is receiving its first shards" if copying else ""
 
     def _append(self, frames: Iterator[bytes], *, begins: bool) -> str:
         """Returns the problem, if there is one."""
@@ -102,7 +118,7 @@ class PastKeeper:
                 packed, size = [], 0
         yield from _old_rows(txn, "meta", [b"applied", b"time"])
         for table, layer in changes.items():
-            unknown = list(filterfalse(layer.old.__contains__, layer.writes))
+            unknown = sorted(filterfalse(layer.old.__contains__, layer.writes))
             yield from _old_rows(txn, table, unknown)
             keys = list(filter(layer.old.__contains__, layer.writes) if unknown else layer.writes)
             yield from _known_rows(table, keys, list(map(layer.old.__getitem__, keys)))
@@ -120,16 +136,30 @@ def _known_rows(table: str, keys: list[bytes], payloads: list[bytes | None]) -> 
 
 
 def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
+    """Read the payloads of these sorted keys."""
     done = 0
     while done < len(keys):
-        payloads, size = [], 0
-        for key in keys[done : done + FRAME_ITEMS]:
-            payload = txn.get(table, key)
-            payloads.append(payload)
-            if payload and (size := size + len(payload)) >= FRAME_BYTES:
-                break
+        payloads = _read_frame(txn, table, keys[done : done + FRAME_ITEMS])
         yield frame(Kind.ROWS, [table, keys[done : done + len(payloads)], payloads])
         done += len(payloads)
+
+
+def _read_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | None]:
+    """The payloads of as many of these sorted keys as fit into a frame. A shard that arrives is a long run of new keys:
+    one seek shows that none of them is stored."""
+    payloads: list[bytes | None] = []
+    size = 0
+    while len(payloads) < len(keys) and size < FRAME_BYTES:
+        key = keys[len(payloads)]
+        payload = txn.get(table, key)
+        if payload is None:
+            following = next(txn.scan(table, key, keys[-1] + b"\0"), None)
+            absent_until = len(keys) if following is None else bisect_left(keys, following[0])
+            payloads += [None] * max(1, absent_until - len(payloads))
+        else:
+            payloads.append(payload)
+            size += len(payload)
+    return payloads
 
 
 def _joined(frames: Iterator[bytes]) -> Iterator[bytes]:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from shardkv.machine.group_machine import GARBAGE
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, unpack_entry, unpack_log_id
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads_stored, unpack_entry, unpack_log_id
 from shardkv.raftlog.storage import read_applied, read_slot, read_time
 from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.engine import ReadTxn
@@ -63,7 +63,7 @@ def checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
 
 def frame(kind: Kind, value: Any) -> bytes:
     """Encode one frame."""
-    payload = dumps(value)
+    payload = dumps_plain(value) if kind is Kind.ENTRIES else dumps(value)  # it copies long data only once
     return _HEAD.pack(_VERSION, kind, len(payload), crc32(payload, kind)) + payload
 
 

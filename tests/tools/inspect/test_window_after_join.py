@@ -1,0 +1,74 @@
+"""What a large move does to the windows of its groups."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+import trio
+
+from shardkv import disks
+from shardkv.peer.past import FRAME_BYTES, _read_frame
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.inspect.moments import iso
+from shardkv.tools.inspect.read.directory import open_peer
+from shardkv.tools.inspect.read.window import open_window
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.directories import write_directories
+from shardkv.tools.sim.world import simulate
+from tests.tools.inspect.moment_seeds import SMALL, in_this_process
+
+
+@pytest.mark.parametrize(("budget", "skipped"), [(1 << 20, True), (1 << 24, False)])
+def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped):
+    rows, states = {b"k%d" % n: bytes(1000) for n in range(100)}, {}
+
+    async def body(world) -> None:
+        world._past_bytes, limits = budget, replace(SMALL, flush_bytes=10_000)
+        cluster = SimCluster(world, controllers=1, replicas=1, shards=2, service=True, limits=limits, page_bytes=4000)
+        for gid in (0, 1, 2):
+            cluster.group(gid).start()
+        ctrl, kv = cluster.controller_client(), cluster.client()
+        await ctrl.init({1: cluster._servers(1)}, deadline_s=30.0)
+        await kv.put_many(rows, check=True)
+
+        async def overwrite(value: bytes) -> None:
+            for key in list(rows)[:6]:
+                await trio.sleep(0.05)
+                states[world._wall_ms("model")] = dict(rows)
+                await trio.sleep(0.05)
+                await kv.put(key, value)
+                rows[key] = value
+
+        await overwrite(b"before the join")
+        await ctrl.join({2: cluster._servers(2)})
+        await overwrite(b"right after the join")
+        await trio.sleep(3)
+        await overwrite(b"later")
+        await trio.sleep(3)
+        await ctrl.leave([1])
+        await overwrite(b"after a second move")
+        await trio.sleep(3)
+        write_directories(cluster._raft_groups(), tmp_path)
+
+    simulate(body, seed=1, limit_s=400.0)
+    for name, has_gap in (("server-1-0", False), ("server-2-0", skipped)):
+        with open_peer(tmp_path / name) as peer, open_window(peer) as window:
+            assert (window.first.index > 0) == has_gap
+    with in_this_process():
+        for at, expected in list(states.items())[::3]:
+            found = disks.cluster_state(tmp_path, at=iso(at)).values
+            assert {key: value for key, (value, _) in found.items()} == expected
+
+
+def test_old_rows_are_those_that_single_reads_find():
+    rng, names = Random(1), sorted(b"%d" % n + end for n in range(30) for end in (b"", b"\0"))
+    for _ in range(100):
+        stored = {key: bytes(rng.choice((0, 1, 100_000))) for key in rng.sample(names, rng.randrange(60))}
+        keys = sorted(rng.sample(names, rng.randrange(1, 60)))
+        with MemoryEngine(MemoryDisk(("t",))).write() as txn:
+            txn._put_rows("t", list(stored.items()))
+            found = _read_frame(txn, "t", keys)
+        assert found == [stored.get(key) for key in keys[: len(found)]]
+        assert len(found) == len(keys) or FRAME_BYTES <= sum(map(len, filter(None, found))) < FRAME_BYTES + 100_000
