@@ -157,6 +157,7 @@ test-release: ## Everything that a release must pass: .ci/run, the newest packag
 
 build/api/api.md: setup
 	@$(call aside,docs,-c $(PINS) $(DOCS_EXTRA))
+	@rm -f $@
 	$(SPHINX) -b markdown docs/api build/api
 
 api: build/api/api.md ## Write docs/reference/api.md anew from the docstrings
