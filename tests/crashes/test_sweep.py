@@ -62,6 +62,7 @@ def test_the_pages_have_the_counts_and_a_sample_of_each_change_passes() -> None:
 
 @pytest.mark.system
 @pytest.mark.long
+@pytest.mark.timeout(1800)
 def test_every_change_survives_a_crash_at_every_moment() -> None:
     assert re.search(r"^(\d+) of \1 crashes played, 0 failed$", crashes(), re.MULTILINE)
 
