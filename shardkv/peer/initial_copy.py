@@ -1,39 +1,54 @@
-"""Recognizes the initial copy: large shards that arrive in a group that had none, as in a join or a restore.
+"""Recognizes the initial copy: large shards that arrive in a new group, as in a join or a restore.
 
-The recent past leaves it out. Recording it would slow the copy down by a quarter, and only repeat what the source has.
-A group that already has shards keeps recording, because a gap would end the history of their keys.
+The recent past leaves it out. Recording it would slow the copy down by a quarter, and mostly repeat what the source has.
+A group that has or had keys keeps recording, because a gap would end their history.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 
 from shardkv.machine.shards import NO_SHARD, SHARDS, ShardRecord, State, decode_record
+from shardkv.machine.versioned import ROWS
+from shardkv.raftlog.storage import read_time
+from shardkv.raftlog.types import Entry
 from shardkv.store.engine import ReadTxn
+from shardkv.store.overlay import Layers
+
+PAUSE_MS = 10_000
+"""An idle group does not flush. Shards that arrive after such a pause are no part of the initial copy."""
 
 _OWNED = (State.SERVING, State.FROZEN)
 
 
 class InitialCopy:
-    """It begins when an empty group has staged more than `large_bytes`, and ends at the first flush in which no shard
-    arrives."""
+    """It begins when a new group has staged more than `large_bytes`. It ends at a pause, or at the first flush in which no
+    shard arrives."""
 
     def __init__(self, large_bytes: int) -> None:
+        self.has_history = False
+        """The past may have keys that the group has served."""
         self._large_bytes = large_bytes
         self._running = False
 
-    def continues_after(self, txn: ReadTxn, writes: Mapping[bytes, bytes | None]) -> bool:
-        """Call this for each flush, with the state before it and its `writes` of shard records. False for the flush that
-        installs the last shard, so all writes after the copy are recorded. Raises `StoreError`."""
-        after = {key: _record(key, payload) for key, payload in writes.items()}
+    def continues_after(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> bool:
+        """Call this for each flush, with the state before it. False for the flush that installs the last shard, so all
+        writes after the copy are recorded. Raises `StoreError`."""
+        if SHARDS not in changes or (self.has_history and not self._running):
+            return False
+        after = {key: _record(key, payload) for key, payload in changes[SHARDS].writes.items()}
         staged = sum(record.size for record in after.values() if record.state is State.STAGING)
         if not self._running:
             self._running = staged > self._large_bytes and not _owns_a_shard(txn)
+        elif max((entry.time_ms for entry in entries), default=0) > read_time(txn) + PAUSE_MS:
+            self._running = False
         elif not staged:
             self._running = any(
                 record.state in _OWNED and _record(key, txn.get(SHARDS, key)).state not in _OWNED
                 for key, record in after.items()
             )
+        if changes[ROWS].writes and any(record.state is not State.STAGING for record in after.values()):
+            self.has_history = True
         return self._running and staged > 0
 
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import filterfalse
 
-from shardkv.machine.shards import SHARDS
 from shardkv.peer.initial_copy import InitialCopy
 from shardkv.peer.past_format import Kind, checkpoint, frame
 from shardkv.raftlog.codec import pack_entry
@@ -48,6 +47,7 @@ class PastKeeper:
     def attach(self, rsm: Rsm) -> None:
         """Record its flushes. Call this before it applies an entry."""
         self.trim()
+        self._initial_copy.has_history = self.size_bytes > 0
         if self.budget:
             rsm.record_flush, rsm.make_room = self._record, self.trim
 
@@ -77,16 +77,15 @@ class PastKeeper:
     def _record(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers, write: Callable[[], None]) -> None:
         """See `Rsm.record_flush`."""
         with self._lock:
-            self.problem = self._left_out(txn, changes) or self._append(
-                self._before(txn, entries, changes), begins=True
-            )
+            self.problem = self._left_out(txn, entries, changes)
+            self.problem = self.problem or self._append(self._before(txn, entries, changes), begins=True)
             write()
             self.problem = self.problem or self._append(self._after(txn), begins=False)
 
-    def _left_out(self, txn: ReadTxn, changes: Layers) -> str:
+    def _left_out(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> str:
         """Why this flush is not to be recorded, or ""."""
         try:
-            copying = SHARDS in changes and self._initial_copy.continues_after(txn, changes[SHARDS].writes)
+            copying = self._initial_copy.continues_after(txn, entries, changes)
         except StoreError as error:
             return str(error)
         return "the group is receiving its first shards" if copying else ""

@@ -20,12 +20,19 @@ from shardkv.tools.sim.world import simulate
 from tests.tools.inspect.moment_seeds import SMALL, in_this_process
 
 
-@pytest.mark.parametrize(("budget", "skipped"), [(1 << 20, True), (1 << 24, False)])
-def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped):
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("budget", "skipped", "then"),
+    [
+        *((1 << 21, True, then) for then in ("writes", "idles", "rejoins", "restarts and rejoins")),
+        (1 << 24, False, "writes"),
+    ],
+)
+def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped, then):
     rows, states = {b"k%d" % n: bytes(1000) for n in range(100)}, {}
 
     async def body(world) -> None:
-        world._past_bytes, limits = budget, replace(SMALL, flush_bytes=10_000)
+        world._past_bytes, limits = budget, replace(SMALL, flush_bytes=10_000, log_bytes=20_000)
         cluster = SimCluster(world, controllers=1, replicas=1, shards=2, service=True, limits=limits, page_bytes=4000)
         for gid in (0, 1, 2):
             cluster.group(gid).start()
@@ -43,11 +50,21 @@ def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped):
 
         await overwrite(b"before the join")
         await ctrl.join({2: cluster._servers(2)})
-        await overwrite(b"right after the join")
+        if then == "idles":
+            await trio.sleep(15)
+            states[world._wall_ms("model")] = dict(rows)
+        else:
+            await overwrite(b"right after the join")
+            await trio.sleep(3)
+            await overwrite(b"later")
         await trio.sleep(3)
-        await overwrite(b"later")
-        await trio.sleep(3)
-        await ctrl.leave([1])
+        await ctrl.leave([2 if "rejoins" in then else 1])
+        if "rejoins" in then:
+            await trio.sleep(3)
+            if "restarts" in then:
+                cluster.group(2).crash()
+                cluster.group(2).start()
+            await ctrl.join({2: cluster._servers(2)})
         await overwrite(b"after a second move")
         await trio.sleep(3)
         write_directories(cluster._raft_groups(), tmp_path)
