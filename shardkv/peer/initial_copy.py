@@ -26,15 +26,14 @@ class InitialCopy:
     shard arrives."""
 
     def __init__(self, large_bytes: int) -> None:
-        self.has_history = False
-        """The past may have keys that the group has served."""
+        self._has_history = False
         self._large_bytes = large_bytes
         self._running = False
 
     def continues_after(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> bool:
         """Call this for each flush, with the state before it. False for the flush that installs the last shard, so all
         writes after the copy are recorded. Raises `StoreError`."""
-        if SHARDS not in changes or (self.has_history and not self._running):
+        if self._has_history and not self._running:
             return False
         after = {key: _record(key, payload) for key, payload in changes[SHARDS].writes.items()}
         staged = sum(record.size for record in after.values() if record.state is State.STAGING)
@@ -48,7 +47,7 @@ class InitialCopy:
                 for key, record in after.items()
             )
         if changes[ROWS].writes and any(record.state is not State.STAGING for record in after.values()):
-            self.has_history = True
+            self._has_history = True
         return self._running and staged > 0
 
 

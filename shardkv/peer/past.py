@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import filterfalse
 
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.initial_copy import InitialCopy
 from shardkv.peer.past_format import Kind, checkpoint, frame
 from shardkv.raftlog.codec import pack_entry
@@ -41,13 +42,14 @@ class PastKeeper:
         """Why the last flush was not recorded; "" if it was."""
         self._files, self._tables = files, tables
         self._segments: Segments | None = None
-        self._initial_copy = InitialCopy(budget // LARGE_COPY_SHARE)
+        self._initial_copy: InitialCopy | None = None
         self._lock = threading.Lock()
 
     def attach(self, rsm: Rsm) -> None:
         """Record its flushes. Call this before it applies an entry."""
         self.trim()
-        self._initial_copy.has_history = self.size_bytes > 0
+        if isinstance(rsm.machine, GroupMachine) and not self.size_bytes:
+            self._initial_copy = InitialCopy(self.budget // LARGE_COPY_SHARE)
         if self.budget:
             rsm.record_flush, rsm.make_room = self._record, self.trim
 
@@ -85,7 +87,7 @@ class PastKeeper:
     def _left_out(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> str:
         """Why this flush is not to be recorded, or ""."""
         try:
-            copying = self._initial_copy.continues_after(txn, entries, changes)
+            copying = self._initial_copy and self._initial_copy.continues_after(txn, entries, changes)
         except StoreError as error:
             return str(error)
         return "the group is receiving its first shards" if copying else ""
