@@ -92,6 +92,8 @@ class Controllers:
     highest: int = 0
     sizes: tuple[int, ...] = ()
     tokens: str = ""
+    first_owners: tuple[int, ...] = ()
+    """Those of the oldest configuration, if the time is before it."""
 
 
 class ShardAt(NamedTuple):

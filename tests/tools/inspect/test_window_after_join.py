@@ -11,7 +11,7 @@ import trio
 from shardkv import disks
 from shardkv.peer.past import FRAME_BYTES, _read_frame
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.inspect.moments import iso
+from shardkv.tools.inspect.moments import iso, parse_time
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.sim.cluster import SimCluster
@@ -74,6 +74,9 @@ def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped, then):
         with open_peer(tmp_path / name) as peer, open_window(peer) as window:
             assert (window.first.index > 0) == has_gap
     with in_this_process():
+        with pytest.raises(disks.DiskError, match="the earliest time") as refused:
+            disks.cluster_state(tmp_path, at=iso(min(states) - 86_400_000))
+        assert parse_time(str(refused.value).split()[-1]) < min(states)
         for at, expected in list(states.items())[::3]:
             found = disks.cluster_state(tmp_path, at=iso(at)).values
             assert {key: value for key, (value, _) in found.items()} == expected

@@ -209,7 +209,7 @@ class _Directories:
         gids = {gid for gid in missing.values() if gid} | (unread if None in missing.values() else set())
         groups = [self._groups[gid] for gid in sorted(gids & unread)]
         reasons = [f"no directory of {named('group', gone)} was read"] if (gone := gids - self._groups.keys()) else []
-        times = [group.earliest_ms for group in groups if group.earliest_ms] or self._next_installs(missing)
+        times = self._earliest_times(missing, groups)
         if times:
             reasons.append(f"the earliest time that these disks can show is {iso(max(times))}")
         reasons += [problem for group in groups for problem in group.problems]
@@ -219,6 +219,15 @@ class _Directories:
             reasons.append(f"{options} saves the other shards")
         when = f" as of {iso(self._question.at_ms)}" if self._question.at_ms else ""
         fail(f"{named('shard', missing)} cannot be read{when}: {'; '.join(reasons)}", UNREACHABLE)
+
+    def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupDisks]) -> list[int]:
+        """These shards can be read from the latest of these times. A group that got them later does not limit the time
+        before the first configuration."""
+        starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
+        first = {gid for shard, gid in enumerate(self._controllers.first_owners) if shard in shards}
+        if first and first <= self._groups.keys():
+            return [starts[gid] for gid in first & starts.keys()] or self._next_installs(shards) or [*starts.values()]
+        return [*starts.values()] or self._next_installs(shards)
 
     def _next_installs(self, shards: Collection[int]) -> list[int]:
         """When each of these shards next arrived on a given disk. Empty unless all did."""

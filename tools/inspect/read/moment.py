@@ -74,7 +74,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
         if (current := value(CURRENT)) is None:
             return {}
         last, change = unpack_config(current), value(NEXT)
-        scope, then = scope_of(0, view.machine.record(player.view, 0)), None
+        scope, then, past = scope_of(0, view.machine.record(player.view, 0)), None, None
         for key, payload in player.view.scan(versioned.ROWS, scope + PAST, prefix_stop(scope + PAST), reverse=True):
             past = unpack_past(versioned.decode_row(scope, key, payload).value)
             if at_ms is None or past.in_force_ms <= at_ms:
@@ -88,6 +88,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
                 highest=max(last.num, unpack_change(change).config.num if change else 0),
                 sizes=tuple(map(len, last.groups.values())),
                 tokens=(value(TOKENS) or b"").hex(),
+                first_owners=past.config.shards if past and not then else (),
             )
         )
 
