@@ -398,8 +398,8 @@ def replay(
 
     The log is applied from its beginning, or to the state in --export. If the beginning is compacted, the recent past
     that the peer keeps is used (`inspect info` shows how far back), or one of its exports, or the stored state.
-    At the index of the stored state, the two states are compared row
-    by row. If they differ, the exit code is 1. If the index cannot be reached, it is 3.
+    At the index of the stored state, the two states are compared row by row. After a compaction that needs an export;
+    without one, only the stored hash is checked. If they differ, the exit code is 1. If the index cannot be reached, it is 3.
 
     \b
     Example: shardkv inspect replay shardkv-data/server-1-0 --to-index applied
