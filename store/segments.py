@@ -58,6 +58,8 @@ class DiskFiles:
         try:
             handle = os.open(path, flags)
         except FileNotFoundError:
+            for finished in (number - 2, number - 1):
+                self._release(finished)
             with inheriting_owner(self._folder, path):
                 self._folder.mkdir(0o700, exist_ok=True)
                 handle = os.open(path, flags | os.O_CREAT, 0o600)
@@ -66,6 +68,17 @@ class DiskFiles:
                 data = data[os.write(handle, data) :]
         finally:
             os.close(handle)
+
+    def _release(self, number: int) -> None:
+        """Start the writeback of a finished file, without waiting for it. A second call frees its page cache. Otherwise the
+        kernel writes all files in one burst, and the log's syncs wait behind them."""
+        if hasattr(os, "posix_fadvise"):
+            with suppress(OSError):
+                handle = os.open(self._path(number), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+                try:
+                    os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
+                finally:
+                    os.close(handle)
 
     def delete(self, number: int) -> None:
         self._path(number).unlink(missing_ok=True)

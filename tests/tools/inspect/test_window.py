@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -165,6 +166,19 @@ def test_the_past_gives_way_when_the_disk_is_short_of_space(tmp_path, monkeypatc
         monkeypatch.setattr(files, "free_bytes", lambda free=free: free)
         keeper.trim()
         assert list(files.sizes()) == left and keeper.size_bytes == 1000 * len(left)
+
+
+def test_only_finished_files_are_written_back_and_a_refusal_does_no_harm(tmp_path, monkeypatch):
+    files, sizes = DiskFiles(tmp_path / "past"), []
+
+    def refuse(handle, *_):
+        sizes.append(os.fstat(handle).st_size)
+        raise OSError("Function not implemented")
+
+    monkeypatch.setattr(os, "posix_fadvise", refuse)
+    for number in (1, 1, 2, 2, 3, 3):
+        files.append(number, bytes(number))
+    assert sizes == [2, 2, 4] and files.sizes() == {1: 2, 2: 4, 3: 6}
 
 
 def test_writes_that_keep_failing_leave_no_files(tmp_path):
