@@ -76,6 +76,8 @@ class Stage(NamedTuple):
     """The group of each shard in the current configuration."""
     accepts_loss: bool = False
     """Whether the last change was cancelled with `--accept-loss`."""
+    had_cancel: bool = False
+    """Whether an operator has cancelled a recent change. The history does not say whether that accepted a loss."""
 
 
 @dataclass(frozen=True)

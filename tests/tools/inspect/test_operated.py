@@ -66,6 +66,11 @@ def test_operations_on_compacted_logs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_an_accepted_loss_is_told_after_a_later_change_and_a_compaction(tmp_path: Path) -> None:
+    assert "accepted-loss" in check(tmp_path / "case", operate(213, tmp_path / "case", compacted=True))
+
+
+@pytest.mark.slow
 def test_a_learner_is_told_after_a_crash_right_behind_its_addition(tmp_path: Path) -> None:
     assert "learner" in check(tmp_path / "case", operate(97, tmp_path / "case"))
 
