@@ -76,8 +76,6 @@ class Stage(NamedTuple):
     """The group of each shard in the current configuration."""
     accepts_loss: bool = False
     """Whether the last change was cancelled with `--accept-loss`."""
-    had_cancel: bool = False
-    """Whether an operator has cancelled a recent change. The history does not say whether that accepted a loss."""
 
 
 @dataclass(frozen=True)
@@ -118,7 +116,7 @@ class Facts:
     failed: tuple[str, ...] = ()
     """The databases whose last commit has failed."""
     revokes: bool = False
-    """Whether an entry of its log deletes a shard that was served, after `--accept-loss`."""
+    """Whether an entry of its log or recent past deletes a shard that was served, after `--accept-loss`."""
     disk_ids: Mapping[int, int] = field(default_factory=dict)
     """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
 

@@ -6,6 +6,7 @@ import re
 import shutil
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -66,8 +67,11 @@ def test_operations_on_compacted_logs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_accepted_loss_is_told_after_a_later_change_and_a_compaction(tmp_path: Path) -> None:
+def test_an_accepted_loss_is_told_after_a_later_change_and_a_compaction(tmp_path: Path, monkeypatch) -> None:
     assert "accepted-loss" in check(tmp_path / "case", operate(213, tmp_path / "case", compacted=True))
+    unread = SimpleNamespace(writes=[], limits=["the keys cannot be read over the network"])
+    monkeypatch.setattr("shardkv.tools.inspect.judge.lost.lost_writes", lambda paths: unread)
+    assert "no loss" not in headline(judge([tmp_path / "case"]))
 
 
 @pytest.mark.slow

@@ -121,7 +121,8 @@ def accepted_loss(
         for _, writes in groupby(accepted, key=lambda one: one.key):
             count += 1
             holders |= {one.gid for one in writes}
-    if not deeds and not count:
+    revoked = any(log.facts.revokes for gid in gids & members.groups.keys() for log in members.groups[gid].logs)
+    if not deeds and not count and not (revoked and limits):
         return
     text = f"a loss was accepted by {listed(deeds) or 'giving up a copy of a shard'}: "
     if count:

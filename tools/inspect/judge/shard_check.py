@@ -160,8 +160,7 @@ def has_a_stray_copy(group: Group, known: InForce) -> bool:
             and (shard, num) not in left
         ):
             return True
-    may_have_revoked = stage.accepts_loss or stage.had_cancel or stage.epoch > 0  # a rebuild forgets the history
-    return any(facts.revokes or (may_have_revoked and facts.base > 0) for facts in peers)
+    return any(facts.revokes for facts in peers)
 
 
 def change_notes(groups: Mapping[int, Group], known: InForce | None) -> Iterator[Finding]:

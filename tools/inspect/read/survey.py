@@ -14,18 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from shardkv.config import NOBODY
-from shardkv.ctrler.api import WAS_CANCELLED
-from shardkv.ctrler.config_store import (
-    CURRENT,
-    NEXT,
-    Cancel,
-    config_key,
-    request_key,
-    unpack_change,
-    unpack_config,
-    unpack_outcome,
-    unpack_past,
-)
+from shardkv.ctrler.config_store import CURRENT, NEXT, Cancel, config_key, unpack_change, unpack_config, unpack_past
 from shardkv.ctrler.first_change import RESTORING, due_of, is_renewed
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.machine.group_machine import stored_epoch
@@ -261,12 +250,7 @@ def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
                 stages.append({"at": entry.id, **_stage(records, renewed)})
         last = stages[-1]["current"]
         past = ((num, value(config_key(num))) for num in range(max(last - CHANGES_MAX, 1), last + 1))
-        history = {num: unpack_past(record) for num, record in past if record is not None}
-        owners = ((num, one.config.shards) for num, one in history.items())
-        outcomes = filter(None, (value(request_key(one.request)) for one in history.values()))
-        # Other cancellations than an operator's end with their reason.
-        had_cancel = any(unpack_outcome(outcome).cancelled.endswith(WAS_CANCELLED) for outcome in outcomes)
-        stages = [stage | {"had_cancel": had_cancel} for stage in stages]
+        owners = ((num, unpack_past(record).config.shards) for num, record in past if record is not None)
         return {"stages": stages, "changes": list(_changes(owners, unpack_repairs(records[2])))}
 
 

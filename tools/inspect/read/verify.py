@@ -19,6 +19,7 @@ from shardkv.limits import MAX_KEY_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.shards import scope_of
+from shardkv.peer.past_format import FOLDER, Kind, checkpoint, pieces_before
 from shardkv.protocol import Revoke, prefixes, split_epoch
 from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
 from shardkv.raftlog.machine import decode_operations
@@ -38,6 +39,7 @@ from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, LogId
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.records import OVERHEAD_BYTES, PROGRESS_RECORDS, prefix_stop
+from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.answers import say
 from shardkv.tools.inspect.facts import NO_STATE, Problem
 from shardkv.tools.inspect.read.directory import (
@@ -166,7 +168,8 @@ def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -
                     if not report.findings:
                         report.add("state", [*_hash(view), *_shards(view)])
                     if isinstance(compared, str) and all(report.kinds.get(one) == "crash" for one in report.findings):
-                        report.facts = facts(peer, view, unapplied) | {"revokes": report.revokes}
+                        revokes = report.revokes or _past_revokes(directory, view)
+                        report.facts = facts(peer, view, unapplied) | {"revokes": revokes}
             except (CorruptRecord, CorruptLog, CodecError) as error:
                 report.findings.append(str(error))
         return report, peer.running
@@ -278,6 +281,17 @@ def _revokes(entry: Entry) -> bool:
     with suppress(CodecError):  # it had no effect
         operations = decode_operations(entry.data) if entry.kind is EntryKind.COMMAND else ()
         return any(split_epoch(one.command)[1].startswith(REVOKE) for one in operations)
+    return False
+
+
+def _past_revokes(directory: Path, view: View) -> bool:
+    """Whether the recent past has such an entry. Damage in past/ is no finding: it only ends the window."""
+    with suppress(OSError, StoreError, CodecError):
+        for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
+            frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)
+            entries = piece.entries() if any(REVOKE in payload for payload in frames) else ()
+            if any(REVOKE in entry.data and _revokes(entry) for entry in entries):
+                return True
     return False
 
 
