@@ -24,6 +24,7 @@ from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.inspect.judge.findings import Kind
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.show.verdict_text import headline
+from shardkv.user_files import read_toml
 from tests.releases.stored import unpack
 from tests.support.cli import call
 from tests.support.disks import LOG, faults, own_log, set_hard, start, write
@@ -250,7 +251,7 @@ def test_a_killed_recovery_is_finished_and_what_it_left_behind_is_counted(site: 
 
 
 @tries("accepted-loss")
-def test_a_recovery_from_a_backup_leaves_writes_behind_on_several_machines(site: Advised) -> None:
+def test_a_recovery_from_a_backup_leaves_writes_behind_on_several_machines(site: Advised, monkeypatch) -> None:
     site.begin("machines", 3, 1)
     site.do("backup", "backup")
     site.write(b"new")
@@ -261,6 +262,10 @@ def test_a_recovery_from_a_backup_leaves_writes_behind_on_several_machines(site:
     verdict = site.verdict(lost=dict.fromkeys(lost, (b"new", "no")) | {lost[0]: (b"new", "yes")})
     assert f"lacks writes of {len(lost)} keys" in headline(verdict)
     assert lost[-1].decode() in site.follow("accepted-loss", stays=True)
+    controller = read_toml(site.home / "cluster.toml")["groups"]["0"]["addresses"][0]
+    monkeypatch.setenv("SHARDKV_TOKEN", (site.home / "admin.token").read_text().strip())
+    told = call("inspect", "verdict", "--connect", controller).output
+    assert "the lost keys cannot be counted over the network" in told and "0 keys" not in told
 
 
 @tries("unfinished")

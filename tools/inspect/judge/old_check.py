@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from shardkv.places import split_name
+from shardkv.tools.inspect.ask.reader import is_address
 from shardkv.tools.inspect.ask.scope import Scope
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.cross_check import OLD_COPY, Group, lacks_what_it_had
@@ -127,9 +128,11 @@ def accepted_loss(
     text = f"a loss was accepted by {listed(deeds) or 'giving up a copy of a shard'}: "
     if count:
         text += f"the cluster lacks writes of {counted(count, 'key')}, which disks of {named('group', holders)} have"
+    elif any(map(is_address, scope.places)):
+        text += "the lost keys cannot be counted over the network, only from the peers' directories"
     else:
         text += (
             "the directories at hand have 0 keys with writes that the cluster lacks, but lost ones may have had more"
         )
-    advice = f"{LISTING} The note stays: it is a part of the cluster's past." if count else ""
+    advice = f"{LISTING} The note stays while a disk has these writes." if count else ""
     yield Finding("note", "accepted-loss", TOGETHER, text, (), tuple(limits), advice=advice)
