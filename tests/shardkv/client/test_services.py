@@ -159,8 +159,10 @@ def test_a_type_checker_finds_a_mistyped_name(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["python3.12", "python3.13", "python3.14", "python3.14t", "python3.15"])
 def test_another_python(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if (python := shutil.which(name)) is None:
-        pytest.skip(f"{name} is not on the PATH")
+    python = shutil.which(name)
+    # pyenv puts a stub on the PATH for each version that it has, and the stub fails unless that version is active.
+    if python is None or subprocess.run([python, "--version"], capture_output=True, check=False).returncode:
+        pytest.skip(f"no working {name} is on the PATH")
     packages = tmp_path / "packages"
     subprocess.run([python, "-m", "pip", "-qq", "install", "--target", packages, "lmdb", "trio", "cbor2"], check=True)
     monkeypatch.setenv("PYTHONPATH", f"{ROOT}:{packages}")
