@@ -51,7 +51,8 @@ def bug(*args: Any, **options: Any) -> Any:
         ("group", f"{MACHINE}.get", Method.GET, [b"k"], Code.REFUSED),
         ("group", f"{MACHINE}.for_client", Method.WRITE, PUT, Code.MAYBE),
         ("group", "shardkv.peer.server.code_in", Method.WATCH, [0, b"", False, None], Code.REFUSED),
-        ("group", "shardkv.peer.admin.levels_of", Method.PEER_INFO, [], Code.REFUSED),
+        # Not PEER_INFO: this peer is its own controller, and sends itself that request in the background.
+        ("group", "shardkv.peer.admin.Admin._recent_status", Method.PEER_STATUS, [], Code.REFUSED),
         ("group", "shardkv.peer.admin.admit_replacement", Method.PEER_REPLACE, [7, 2], Code.MAYBE),
         ("group", "shardkv.peer.shard_views.ShardViews._head", Method.BACKUP_OPEN, [0, bytes(16)], Code.REFUSED),
         ("kvsrv", f"{MACHINE}.scan", Method.SCAN, [0, b"", None, 1, 1], Code.REFUSED),
