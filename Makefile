@@ -127,7 +127,7 @@ test-tools: setup ## Install what the tests marked `system` use; the Debian pack
 
 test-system: test-tools ## Run the tests that need more of the machine, also the `long` ones
 	@$(call want,atheris,3.0) || echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
-	@$(call want,distributed,2025.1) || echo "test-system: there is no Dask for this Python: no seeds are played on it" >&2
+	@$(call want,distributed,2025.1) || echo "test-system: there is no Dask for this Python: no seeds run on it" >&2
 	@$(call aside,pyright,'pyright[nodejs]')
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
@@ -180,12 +180,12 @@ types: setup
 smoke: setup ## Start a real cluster, use it, stop it, and verify what it left on disk
 	$(PY) -m tests.smoke
 
-simulate: setup ## Play a fixed set of seeds, hunt three planted bugs, and play new seeds for a minute
+simulate: setup ## Run a fixed set of seeds, hunt three planted bugs, and run new seeds for a minute
 	$(SHARDKV) simulate --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(PY) -m tests.mutants --few
 	$(if $(filter-out 0,$(MINUTES)),$(SHARDKV) simulate --minutes $(MINUTES))
 
-scenarios: setup ## Play the labs' tests by name, all of them in all variants
+scenarios: setup ## Run the labs' tests by name, all of them in all variants
 	$(PY) -m tests.scenarios --match "$(SCENARIOS)"
 
 mutants: setup ## Plant every known bug in turn, and renew the table of which seeds find it (half an hour)

@@ -326,7 +326,7 @@ class Rebuild:
         if decision.orphans:
             parts.append(f"left for a recovery: {listed('shard', decision.orphans)}")
         elif self._lost:
-            parts.append("no shard is missing, so what is lost is given up for ever")
+            parts.append("no shard is missing, so what is lost is given up forever")
         return "; ".join(parts)
 
 

@@ -1,6 +1,6 @@
 """Recognizes the initial copy: large shards that arrive in a new group, as in a join or a restore.
 
-The recent past leaves it out. Recording it would slow the copy down by a quarter, and mostly repeat what the source has.
+The recent past leaves it out. Recording it would slow the copy down, and mostly repeat what the source has.
 A group that has or had keys keeps recording, because a gap would end their history.
 """
 
