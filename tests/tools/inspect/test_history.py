@@ -61,6 +61,18 @@ def test_of_many_puts_in_one_transaction_only_that_of_the_key_is_worded(tmp_path
     assert len(told(directory, "k7", "--shards", 1)[0][-1]["steps"]) == 256
 
 
+def test_of_many_conditional_puts_only_that_of_the_key_is_worded_with_its_own_outcome(tmp_path: Path) -> None:
+    keys = [b"k%d" % number for number in range(200)]
+    batch = p.Transact((), tuple(p.Transact((p.Check(key, 0),), (p.SetStep(key, b"v"),)) for key in keys))
+    directory = Made(0, log(p.Install(0, 1, NEW(1)), p.Put(b"k7", b""), p.Put(b"k19", b""), batch), 6).write(tmp_path)
+    for key, outcome in (("k7", "check failed"), ("k8", "done")):
+        line = f"transact: (if {key} is missing, put {key} = v), and steps on 199 other keys  -> {outcome}"
+        assert line in run("history", directory, key, "--shards", 1)[1]
+        assert f"{line}  " in run("log", directory, "--key", key, "--outcomes", "--shards", 1)[1]
+    told = run("log", directory, "--prefix", "k19", "--outcomes", "--shards", 1)[1]
+    assert "and steps on 189 other keys  -> done, but inner check 1 failed" in told
+
+
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
     Made(0, log(posted(FIRST, 0), in_force(FIRST, 0)), 4, gid=0).write(tmp_path)
     Made(0, log(), 2, gid=9).write(tmp_path)

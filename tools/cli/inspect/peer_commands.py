@@ -232,7 +232,10 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
     sys.exit(worst)
 
 
-_IN_TRANSACTIONS = {"put": "one with a ttl or a lock", "delete": "a DEL of a Redis client"}
+_IN_TRANSACTIONS = {
+    "put": "one with a ttl or a lock, or of put_many or load",
+    "delete": "one of delete --prefix, delete_many or a Redis client",
+}
 
 
 def _conditions(options: Row) -> Row:

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.read.replay import Reach, reach
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.state import HELD, Player, key_row, key_text, moment, record_in
 from shardkv.tools.inspect.read.token_names import token_name, without_verifiers
-from shardkv.tools.inspect.read.wording import ROW, Narrator
+from shardkv.tools.inspect.read.wording import ROW, Narrator, outcome_for_keys
 from shardkv.tools.inspect.words import Row, quoted
 
 
@@ -185,7 +185,7 @@ class _Subject:
             one = one._replace(command=one.command._replace(value=without_verifiers(one.command.value)))
         said = describe_operation(one, self.style, self.narrator)
         if text := self.narrator.for_key(one.command, self.key):
-            said["text"] = text
+            said["text"], outcome = text, outcome_for_keys(one.command, outcome, self.key.__eq__)
             if outcome and outcome["text"] == "done" and outcome["version_after"]:
                 outcome = outcome | {"text": f"done, version {outcome['version_after']}"}
         return {

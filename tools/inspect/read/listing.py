@@ -38,7 +38,7 @@ from shardkv.tools.inspect.read.readable import Gap
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.table import HEADER, Table
 from shardkv.tools.inspect.read.token_names import token_name
-from shardkv.tools.inspect.read.wording import Narrator, change_of_members
+from shardkv.tools.inspect.read.wording import Narrator, change_of_members, outcome_for_keys
 from shardkv.tools.inspect.words import DAY_MS, Row, is_text, key_meant, quoted
 
 
@@ -345,6 +345,8 @@ class _Writer:
             fitting = [(operation, one) for operation, one in both if self._wanted.fits(one, self._style)]
             for operation, one in fitting:
                 operation["text"] = self._narrator.for_keys(one.command, self._wanted.wants) or operation["text"]
+                if outcomes is not None:
+                    operation["outcome"] = outcome_for_keys(one.command, operation["outcome"], self._wanted.wants)
             if self._style.brief:
                 row["operations"] = [operation for operation, _ in fitting]
         return self._table.lines(row) if self._form == "table" else self._encode({"peer": self._peer, **row})

@@ -135,7 +135,10 @@ class Narrator:
         command."""
         if not isinstance(command, Transact) or not (others := sum(not wanted(key) for key in command.keys)):
             return None
-        if command.checks or command.otherwise or any(isinstance(step, Transact) for step in command.steps):
+        is_plain = not (
+            command.checks or command.otherwise or any(isinstance(step, Transact) for step in command.steps)
+        )
+        if not is_plain and not _is_conditional_batch(command):
             names = ", ".join(self._key(key) for key in sorted(command.keys) if wanted(key))
             return f"transact: (on {names}) {self._transaction(command)}"
         own = self._steps(step for step in command.steps if wanted(step.key))
@@ -229,6 +232,15 @@ def _fate_of(peer: int, old: Membership, new: Membership) -> str:
     if old.is_voter(peer) != new.is_voter(peer):
         return f"becomes {role}"
     return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
+
+
+def _is_conditional_batch(command: Transact) -> bool:
+    """Whether it only bundles inner transactions of one key each, as `load --keep-existing` does, and too many to list."""
+    return (
+        not (command.checks or command.otherwise)
+        and len(command.keys) > LISTED_KEYS
+        and all(isinstance(step, Transact) and len(step.keys) == 1 for step in command.steps)
+    )
 
 
 def _is_holder(value: bytes) -> bool:
@@ -437,6 +449,27 @@ def outcome_words(command: Command | None, outcome: Row) -> str:
     if isinstance(command, Put):
         return f"done, version {fields[0]}"
     return "no change" if outcome["effect"] == "none" else "done"
+
+
+def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
+    """The outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
+    if not (outcome and isinstance(command, Transact) and _is_conditional_batch(command)):
+        return outcome
+    if (
+        outcome["code"] != "OK"
+        or outcome["effect"] == "duplicate"
+        or not isinstance(reply := outcome["fields"][0], list)
+    ):
+        return outcome
+    own = [
+        (step, result)
+        for step, result in _steps_done(command, reply)
+        if isinstance(step, Transact) and wanted(step.key)
+    ]
+    steps, results = tuple(step for step, _ in own), [result for _, result in own]
+    part = own[0] if len(own) == 1 else (Transact((), steps), [True, *results])
+    text = outcome["text"].replace(outcome_words(command, outcome), _transaction_words(*part, outcome["effect"]))
+    return outcome | {"text": text}
 
 
 def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str:
