@@ -65,6 +65,11 @@ def test_the_programs_print_what_their_comments_say(tmp_path, monkeypatch, capsy
 def test_json_lines(tmp_path):
     follow("Load and dump JSON Lines", tmp_path)
     assert (tmp_path / "dump.jsonl").read_text() == (tmp_path / "users.jsonl").read_text()
+    with shardkv.open_sync(tmp_path / "shop") as kv:
+        assert [row.key for row in kv.scan()] == [b"member/1", b"member/1234567890123456789"]
+        kv.put("member/0", b"\xff")
+    dump = typed(SECTIONS["Load and dump JSON Lines"])[-1]
+    assert "not text: member/0" in Shell(tmp_path).run(f"! {{ {dump}; }} 2>&1")
 
 
 @needs("redis-server")
