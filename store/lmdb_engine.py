@@ -29,7 +29,15 @@ from typing import Any
 import lmdb
 
 from shardkv.store import inherited
-from shardkv.store.data_file import FAILED_FILE, GENERATION, check_pages, check_structure, note_failure, read_file_sizes
+from shardkv.store.data_file import (
+    FAILED_FILE,
+    GENERATION,
+    check_pages,
+    check_structure,
+    note_failure,
+    open_to_read,
+    read_file_sizes,
+)
 from shardkv.store.directory import (
     DATA_FILE,
     LOCK_FILE,
@@ -347,10 +355,7 @@ class LmdbEngine:
         with _opening(path), ExitStack() as undo:
             if check:
                 check_structure(path)
-            with inheriting_owner(path / LOCK_FILE):
-                env = lmdb.open(
-                    bytes(path), readonly=True, lock=lock, create=False, max_dbs=len(tables), lib_version=GENERATION
-                )
+            env = open_to_read(path, len(tables), lock=lock)
             undo.callback(env.close)
             engine = cls(path, env, tables, None)
             undo.pop_all()

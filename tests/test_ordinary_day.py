@@ -108,6 +108,14 @@ class Operator:
         found = [row.key async for row in self.kv.scan(prefix="data/") if row.value == value_of(row.key, edition)]
         assert sorted(found) == KEYS
 
+    async def fill_and_look(self):
+        """Later the files reuse their pages, so only now does `inspect` read files that grow."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.write_all, 0)
+            while not await self.kv.get(KEYS[3000], None):
+                await trio.sleep(0.2)
+            await self.run("inspect", "history", self.folder, KEYS[0].decode())
+
     async def join_kill_and_back_up(self):
         leader = next(row["name"] for row in await self.healthy_peers() if (row["gid"], row["role"]) == (1, "leader"))
         async with trio.open_nursery() as nursery:
@@ -177,7 +185,7 @@ async def test_an_ordinary_day(folder):
         async with trio.open_nursery() as nursery:
             for program in (programs.cache, *[programs.count_under_a_lock] * 4):
                 nursery.start_soon(program)
-            await operator.write_all(0)
+            await operator.fill_and_look()
             await operator.join_kill_and_back_up()
             await operator.delete_and_undo()
             await operator.overwrite_until_level()

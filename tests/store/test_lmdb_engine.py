@@ -17,7 +17,7 @@ import lmdb
 import pytest
 
 from shardkv.store import directory
-from shardkv.store.data_file import check_structure
+from shardkv.store.data_file import check_structure, online_copy
 from shardkv.store.engine import CommitFailed, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from tests.store.boxes import STAMP, TABLES, content, looking, nothing, opened, put, raw, the_line
@@ -240,7 +240,30 @@ def test_the_owner_is_named_to_another_process_and_its_death_frees_the_environme
             assert sorted(content(engine, "a")) == [b"0"]
 
 
-def test_one_may_look_beside_a_live_owner_whose_map_grows_beyond_ours(path: Path) -> None:
+def test_a_reader_sees_a_file_grow_while_it_has_a_transaction_open(path: Path) -> None:
+    with owner(path) as child, looking(path) as engine, engine.read() as before:
+        tell(child, 20)
+        assert engine.records("a") == len(content(engine, "a")) == 20 and engine.info().used_bytes > 20 << 20
+        assert before.get("a", b"1") is None
+
+
+def test_a_file_may_grow_while_an_online_copy_begins(path: Path, tmp_path: Path, monkeypatch) -> None:
+    def open_and_grow(*args: Any, real: Any = lmdb.open, **options: Any) -> Any:
+        env = real(*args, **options)
+        tell(child, 20)
+        return env
+
+    (copy := tmp_path / "copy").mkdir()
+    with owner(path) as child, monkeypatch.context() as patch:
+        patch.setattr(lmdb, "open", open_and_grow)
+        online_copy(path, copy)
+    with looking(copy) as engine:
+        assert len(content(engine, "a")) == 20
+
+
+def test_one_may_look_beside_a_live_owner_whose_map_grows_beyond_ours(path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.store.map_size.DEFAULT_BYTES", 0)
+    monkeypatch.setattr("shardkv.store.map_size.ROOM_BYTES", 1 << 20)
     with owner(path) as child, looking(path) as engine:
         assert content(engine, "a") == {}
         with engine.read() as before:
