@@ -15,6 +15,7 @@ from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.types import Entry
 from shardkv.shard_copy import encode_entries, live_position, summary_without_source
+from shardkv.tools.inspect.judge import key_history
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import moment
 from shardkv.tools.inspect.write.export import export_peer
@@ -95,6 +96,24 @@ def test_the_other_peers_decide_what_is_committed(tmp_path: Path) -> None:
     Made(1, [entries[0], noop(3, 3, 1)], 3, gid=0).write(tmp_path)
     assert all("[never committed]" in run("history", place, "k")[1] for place in (directory, tmp_path))
     assert "after 2 were never committed" in run("log", directory)[1]
+
+
+def test_a_peer_that_goes_on_during_the_command_does_not_name_the_gap_for_its_group(
+    tmp_path: Path, monkeypatch
+) -> None:
+    entries = log(p.Put(b"k", b"1"), *[p.Put(b"other", b"")] * 3)
+    Made(0, entries[:3], 4, gid=0).write(tmp_path)
+    second = Made(1, entries[:2], 3, gid=0).write(tmp_path)
+
+    def read_and_go_on(*args: Any, read: Any = key_history.peer_history) -> Any:
+        found = read(*args)
+        shutil.rmtree(second)
+        Made(1, entries, 6, gid=0, compact=entries[-1].id).write(tmp_path)
+        return found
+
+    monkeypatch.setattr(key_history, "peer_history", read_and_go_on)
+    rows, end = told(tmp_path, "k")
+    assert (len(rows), end["limits"]) == (1, [])
 
 
 def test_peers_that_have_committed_different_writes_are_named(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ so clocks that differ do not mix them up.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from heapq import merge
@@ -85,8 +85,7 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     gids = sorted({head.gid for head in heads.values()})
     groups: dict[int, KeyHistory] = {}
     for gid in [gid for gid in gids if gid] or gids:
-        peers = [place for place in heads if heads[place].gid == gid]
-        if found := _of_group(sorted(peers, key=lambda place: heads[place].last, reverse=True), question, errors):
+        if found := _of_group({place: head for place, head in heads.items() if head.gid == gid}, question, errors):
             groups[gid] = found
     if not groups:
         raise errors[0] if errors else Unreadable(path, "it has no directory of a peer", UNREACHABLE)
@@ -137,9 +136,10 @@ def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
     return state in ("serving", "frozen"), num, state == "serving"
 
 
-def _of_group(places: Sequence[Path], question: Question, errors: list[Unreadable]) -> KeyHistory | None:
+def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: list[Unreadable]) -> KeyHistory | None:
     """What the peers of a group know together. Those that cannot be read add to `errors`."""
     answers: list[KeyHistory] = []
+    places = sorted(heads, key=lambda place: heads[place].last, reverse=True)
     for place, label in labels_of(places).items():
         try:
             answers.append(
@@ -157,7 +157,8 @@ def _of_group(places: Sequence[Path], question: Question, errors: list[Unreadabl
         if _identity(row) not in rows or _certainty(row) > _certainty(rows[_identity(row)]):
             rows[_identity(row)] = row
     operations = [rows[at] for at in sorted(rows)]
-    stored = max(answer.head["stored"][1] for answer in answers)
+    # As of the command's start: running peers go on, so the one that is read last would always be the only current one.
+    stored = max(head.applied.index for head in heads.values())
     whole = any(not answer.limits and answer.head["last"] >= stored for answer in answers)
     # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
     current = [one for one in answers if one.head["last"] >= stored] or answers
