@@ -53,7 +53,7 @@ from lmdb import verify as lmdb_verify
 
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, has_owner, inheriting_owner
 from shardkv.store.engine import CannotOpen, DamagedFile, FormatMismatch
-from shardkv.store.map_size import fitting_size
+from shardkv.store.map_size import reader_size
 
 # --- the length of the file ------------------------------------------------------------------------------------------
 
@@ -332,10 +332,9 @@ _LEAST_MAP_BYTES = 10 << 20
 """py-lmdb's default. LMDB raises it to the size of the data."""
 
 
-def open_to_read(path: Path, tables: int = 0, *, lock: bool = True) -> Any:
-    """LMDB's environment, read-only. Raises `lmdb.Error` or `OSError`."""
-    # LMDB refuses a new transaction once a writer has grown the file beyond this map, and cannot resize it while one is open.
-    map_bytes = fitting_size((path / DATA_FILE).stat().st_size) if lock else _LEAST_MAP_BYTES
+def open_to_read(path: Path, tables: int = 0, *, lock: bool = True, growing: bool) -> Any:
+    """LMDB's environment, read-only. `growing`: another process writes to it. Raises `lmdb.Error` or `OSError`."""
+    map_bytes = reader_size((path / DATA_FILE).stat().st_size) if growing else _LEAST_MAP_BYTES
     with inheriting_owner(path / LOCK_FILE):
         return lmdb.open(
             bytes(path),
@@ -352,7 +351,7 @@ def online_copy(path: Path, to: Path) -> None:
     """Copy a database while another process uses it, into the empty directory `to`. The copy is the state of the last
     commit. Raises `CannotOpen`. This process must not have the database open."""
     try:
-        with open_to_read(path) as env:
+        with open_to_read(path, growing=True) as env:
             env.copy(str(to))
     except (lmdb.Error, OSError) as error:
         raise CannotOpen(f"{path} cannot be copied: {error}") from error

@@ -344,18 +344,21 @@ class LmdbEngine:
         return engine
 
     @classmethod
-    def open_readonly(cls, path: Path, tables: Sequence[str], *, lock: bool = True, check: bool = True) -> LmdbEngine:
+    def open_readonly(
+        cls, path: Path, tables: Sequence[str], *, lock: bool = True, check: bool = True, growing: bool = False
+    ) -> LmdbEngine:
         """Open the database to read it, also while another process writes to it. Writes nothing except LMDB's table
         of readers. Keep transactions short, because LMDB cannot reuse pages meanwhile. Raises `CannotOpen` or
         `FormatMismatch`.
 
         Without `lock` it writes nothing at all, but what it reads counts only if nobody has written meanwhile. Without
-        `check` it also opens a damaged file, which may kill the process.
+        `check` it also opens a damaged file, which may kill the process. With `growing`, transactions may overlap while
+        the writer makes the file grow.
         """
         with _opening(path), ExitStack() as undo:
             if check:
                 check_structure(path)
-            env = open_to_read(path, len(tables), lock=lock)
+            env = open_to_read(path, len(tables), lock=lock, growing=growing)
             undo.callback(env.close)
             engine = cls(path, env, tables, None)
             undo.pop_all()

@@ -45,6 +45,13 @@ def fitting_size(file_bytes: int) -> int:
     return _whole(file_bytes + max(room, ROOM_BYTES))
 
 
+def reader_size(file_bytes: int) -> int:
+    """The map for reading a file that another process makes grow. LMDB refuses new transactions once the file has outgrown
+    the map, and cannot resize it while one is open. If the address space is limited, the reader needs it as memory."""
+    is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
+    return _whole(file_bytes + ROOM_BYTES) if is_limited else fitting_size(file_bytes)
+
+
 def _whole(size_bytes: int) -> int:
     """Rounded up to a multiple of every size of a page."""
     return -(-size_bytes >> 16) << 16

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -241,7 +241,11 @@ def test_the_owner_is_named_to_another_process_and_its_death_frees_the_environme
 
 
 def test_a_reader_sees_a_file_grow_while_it_has_a_transaction_open(path: Path) -> None:
-    with owner(path) as child, looking(path) as engine, engine.read() as before:
+    with (
+        owner(path) as child,
+        closing(LmdbEngine.open_readonly(path, TABLES, growing=True)) as engine,
+        engine.read() as before,
+    ):
         tell(child, 20)
         assert engine.records("a") == len(content(engine, "a")) == 20 and engine.info().used_bytes > 20 << 20
         assert before.get("a", b"1") is None
@@ -261,9 +265,7 @@ def test_a_file_may_grow_while_an_online_copy_begins(path: Path, tmp_path: Path,
         assert len(content(engine, "a")) == 20
 
 
-def test_one_may_look_beside_a_live_owner_whose_map_grows_beyond_ours(path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("shardkv.store.map_size.DEFAULT_BYTES", 0)
-    monkeypatch.setattr("shardkv.store.map_size.ROOM_BYTES", 1 << 20)
+def test_one_may_look_beside_a_live_owner_whose_map_grows_beyond_ours(path: Path) -> None:
     with owner(path) as child, looking(path) as engine:
         assert content(engine, "a") == {}
         with engine.read() as before:

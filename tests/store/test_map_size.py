@@ -11,7 +11,7 @@ from shardkv.peer.disk import open_shrunk
 from shardkv.store import map_size as sizes
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.map_size import ROOM_BYTES, VARIABLE, map_size
+from shardkv.store.map_size import ROOM_BYTES, VARIABLE, map_size, reader_size
 from shardkv.store.space import Space, shortage
 from shardkv.store.stamp import Stamp
 
@@ -58,6 +58,15 @@ def test_a_map_that_is_full_or_nearly_so_names_the_setting(tmp_path):
     engine = LmdbEngine.open(tmp_path / "state", TABLES, STAMP, map_size_bytes=MIB)
     with closing(engine), pytest.raises(StoreError, match=f"its map is full.*{VARIABLE}"), engine.write() as txn:
         txn.put("rows", b"k", bytes(2 * MIB))
+
+
+def test_readers_leave_a_limited_address_space_to_the_program(tmp_path, monkeypatch):
+    assert reader_size(GIB) == 16 * GIB
+    LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
+    with closing(LmdbEngine.open_readonly(tmp_path / "state", TABLES)) as stopped:
+        assert stopped.info().map_size_bytes == 10 * MIB
+    monkeypatch.setattr("resource.getrlimit", lambda _: (8 * GIB, 8 * GIB))
+    assert reader_size(GIB) == GIB + ROOM_BYTES
 
 
 LIMITED = """

@@ -18,6 +18,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -364,11 +365,12 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
 
 def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
     """The stamp and the engine of the environment at `path`, read from `source`."""
+    open_tables = partial(LmdbEngine.open_readonly, source, lock=lock, check=False, growing=lock)
     try:
-        with closing(LmdbEngine.open_readonly(source, ("meta",), lock=lock, check=False)) as meta, meta.read() as txn:
+        with closing(open_tables(("meta",))) as meta, meta.read() as txn:
             stamp = read_stamp(txn, str(path))
         tables = LOG_TABLES if path.name == "log" else tables_of(stamp, with_log=with_log)
-        return stamp, stack.enter_context(closing(LmdbEngine.open_readonly(source, tables, lock=lock, check=False)))
+        return stamp, stack.enter_context(closing(open_tables(tables)))
     except CannotOpen as error:
         raise type(error)(str(error).replace(str(source), str(path))) from error
 
