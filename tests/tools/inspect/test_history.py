@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -114,6 +116,21 @@ def test_a_peer_that_goes_on_during_the_command_does_not_name_the_gap_for_its_gr
     monkeypatch.setattr(key_history, "peer_history", read_and_go_on)
     rows, end = told(tmp_path, "k")
     assert (len(rows), end["limits"]) == (1, [])
+
+
+def test_a_gap_is_named_also_if_the_newest_peer_does_not_answer(tmp_path: Path, monkeypatch) -> None:
+    entries = log(*[p.Put(b"k", b"1")] * 6)
+    Made(0, entries[:2], 3, gid=0).write(tmp_path)
+    Made(1, entries[:5], 6, gid=0, compact=entries[4].id).write(tmp_path)
+    newest = Made(2, entries, 8, gid=0, compact=entries[-1].id).write(tmp_path)
+
+    def read_the_others(peer: Any, *args: Any, read: Any = key_history.peer_history) -> Any:
+        if peer.place == newest:
+            raise key_history.Unreadable(newest, "no answer", 3)
+        return read(peer, *args)
+
+    monkeypatch.setattr(key_history, "peer_history", read_the_others)
+    assert "server-0-1: entries 1..6 are compacted" in run("history", tmp_path, "k")[1]
 
 
 def test_peers_that_have_committed_different_writes_are_named(tmp_path: Path) -> None:
@@ -241,3 +258,29 @@ def test_what_depends_on_other_shards_is_not_called_refused(tmp_path: Path) -> N
     log = [command(2, 2, *installs), command(3, 2, p.Identify(7, bytes([0, 0, 0, 1]))), command(4, 2)]
     code, out, _ = run("history", Made(0, log, 4).write(tmp_path), "key", "--shards", 2)
     assert (code, "refused" in out, "put key = 4  -> done" in out) == (0, False, True), out
+
+
+GROWING_PEER = """
+import sys
+from pathlib import Path
+from shardkv.raftlog.storage import LOG_TABLES
+from shardkv.store.lmdb_engine import LmdbEngine
+log = LmdbEngine.open(Path(sys.argv[1], "log"), LOG_TABLES, None)
+input("open\\n")
+with log.write() as txn:
+    txn.put("meta", b"large", bytes(20 << 20))
+input("grown\\n")
+"""
+
+
+def test_the_log_of_a_running_peer_may_grow_while_it_is_read(tmp_path: Path) -> None:
+    directory = Made(0, log(p.Put(b"k", b"1")), 3, gid=0).write(tmp_path)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", GROWING_PEER, directory], **pipes) as running:
+        assert running.stdout.readline() == "open\n"
+        with open_peer(directory) as peer, peer.view():
+            print(file=running.stdin, flush=True)
+            assert running.stdout.readline() == "grown\n"
+            with peer.view() as later:
+                assert len(later.log.get("meta", b"large")) == 20 << 20
+        running.communicate("\n")

@@ -139,6 +139,7 @@ def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
 def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: list[Unreadable]) -> KeyHistory | None:
     """What the peers of a group know together. Those that cannot be read add to `errors`."""
     answers: list[KeyHistory] = []
+    stored = 0  # as of the command's start: running peers go on, so the last one read would be the only current one
     places = sorted(heads, key=lambda place: heads[place].last, reverse=True)
     for place, label in labels_of(places).items():
         try:
@@ -148,6 +149,7 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
         except Unreadable as error:
             errors.append(error)
             continue
+        stored = max(stored, heads[place].applied.index)
         if not answers[0].operations and _latest(answers[0])["state"] == "absent":
             break
     if not answers:
@@ -157,8 +159,6 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
         if _identity(row) not in rows or _certainty(row) > _certainty(rows[_identity(row)]):
             rows[_identity(row)] = row
     operations = [rows[at] for at in sorted(rows)]
-    # As of the command's start: running peers go on, so the one that is read last would always be the only current one.
-    stored = max(head.applied.index for head in heads.values())
     whole = any(not answer.limits and answer.head["last"] >= stored for answer in answers)
     # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
     current = [one for one in answers if one.head["last"] >= stored] or answers

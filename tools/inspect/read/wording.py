@@ -453,7 +453,7 @@ def outcome_words(command: Command | None, outcome: Row) -> str:
 
 def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
     """The outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
-    if not (outcome and isinstance(command, Transact) and _is_conditional_batch(command)):
+    if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
         return outcome
     if (
         outcome["code"] != "OK"
@@ -467,8 +467,8 @@ def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Calla
         if isinstance(step, Transact) and wanted(step.key)
     ]
     steps, results = tuple(step for step, _ in own), [result for _, result in own]
-    part = own[0] if len(own) == 1 else (Transact((), steps), [True, *results])
-    text = outcome["text"].replace(outcome_words(command, outcome), _transaction_words(*part, outcome["effect"]))
+    part, result = own[0] if len(own) == 1 else (Transact((), steps), [True, *results])
+    text = outcome["text"].replace(outcome_words(command, outcome), _transaction_words(part, result, outcome["effect"]))
     return outcome | {"text": text}
 
 
