@@ -6,24 +6,30 @@ import json
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from shardkv import protocol as p
 from shardkv.ctrler.config_store import pack_grants
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.versioned import encode_row
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.net.access import Role, token_id
+from shardkv.raftlog.storage import state_tables, write_applied
 from shardkv.raftlog.types import Entry
 from shardkv.shard_copy import encode_entries, live_position, summary_without_source
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.judge import key_history
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import moment
 from shardkv.tools.inspect.write.export import export_peer
 from tests.support.disks import FIRST, in_force, posted
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import NOON_MS, Made, command, noop
+from tests.tools.inspect.made import MEMBERS, NOON_MS, Made, command, noop
 from tests.tools.inspect.played_peer import Past, make_past
 
 NEW = summary_without_source
@@ -100,8 +106,9 @@ def test_the_other_peers_decide_what_is_committed(tmp_path: Path) -> None:
     assert "after 2 were never committed" in run("log", directory)[1]
 
 
-def test_a_peer_that_goes_on_during_the_command_does_not_name_the_gap_for_its_group(
-    tmp_path: Path, monkeypatch
+@pytest.mark.parametrize(("base", "gaps"), [(4, []), (6, ["server-0-1: entries 1..6 are compacted"])])
+def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others_end_before_it(
+    base: int, gaps: list[str], tmp_path: Path, monkeypatch
 ) -> None:
     entries = log(p.Put(b"k", b"1"), *[p.Put(b"other", b"")] * 3)
     Made(0, entries[:3], 4, gid=0).write(tmp_path)
@@ -110,12 +117,15 @@ def test_a_peer_that_goes_on_during_the_command_does_not_name_the_gap_for_its_gr
     def read_and_go_on(*args: Any, read: Any = key_history.peer_history) -> Any:
         found = read(*args)
         shutil.rmtree(second)
-        Made(1, entries, 6, gid=0, compact=entries[-1].id).write(tmp_path)
+        Made(1, entries, 6, gid=0, compact=entries[base - 2].id).write(tmp_path)
+        tables = state_tables(KvMachine().tables)
+        with closing(LmdbEngine.open(second / "state", tables, None)) as state, state.write() as txn:
+            write_applied(txn, entries[-1].id, MEMBERS, b"")
         return found
 
     monkeypatch.setattr(key_history, "peer_history", read_and_go_on)
     rows, end = told(tmp_path, "k")
-    assert (len(rows), end["limits"]) == (1, [])
+    assert (len(rows), [limit.partition(",")[0] for limit in end["limits"]]) == (1, gaps)
 
 
 def test_a_gap_is_named_also_if_the_newest_peer_does_not_answer(tmp_path: Path, monkeypatch) -> None:

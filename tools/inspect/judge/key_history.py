@@ -139,7 +139,9 @@ def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
 def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: list[Unreadable]) -> KeyHistory | None:
     """What the peers of a group know together. Those that cannot be read add to `errors`."""
     answers: list[KeyHistory] = []
-    stored = 0  # as of the command's start: running peers go on, so the last one read would be the only current one
+    # A current peer has all that was stored when the command began, and all that another one has compacted since. Running
+    # peers go on, so by what is stored now, the last one read would be the only current one.
+    stored = 0
     places = sorted(heads, key=lambda place: heads[place].last, reverse=True)
     for place, label in labels_of(places).items():
         try:
@@ -149,7 +151,7 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
         except Unreadable as error:
             errors.append(error)
             continue
-        stored = max(stored, heads[place].applied.index)
+        stored = max(stored, heads[place].applied.index, answers[-1].head["first"] - 1)
         if not answers[0].operations and _latest(answers[0])["state"] == "absent":
             break
     if not answers:
