@@ -44,7 +44,10 @@ def back_up_folder(folder: Path, file: Path, progress: Progress = quiet) -> Tota
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     state = folder / STATE
     with NewBackup(file) as new:
-        with closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()))) as engine, engine.read() as view:
+        with (
+            closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()), growing=True)) as engine,
+            engine.read() as view,
+        ):
             check_stamp(STAMP, read_stamp(view, str(state)), str(state))
             digest = _write(view, new.stream, wall_ms(), progress)
         return new.finish(digest, progress)

@@ -3,6 +3,7 @@
 import json
 import sys
 import zlib
+from pathlib import Path
 
 import cbor2
 import lmdb
@@ -18,7 +19,8 @@ def payload(table: bytes, key: bytes, record: bytes | None):
     return cbor2.loads(record[5:])
 
 
-with lmdb.open(f"{sys.argv[1]}/log", readonly=True, map_size=1 << 36, max_dbs=2, lib_version=0) as env:
+size = Path(sys.argv[1], "log/data.mdb").stat().st_size + (64 << 20)  # a running peer may make the file grow
+with lmdb.open(f"{sys.argv[1]}/log", readonly=True, map_size=size, max_dbs=2, lib_version=0) as env:
     meta, entries = (env.open_db(name, create=False) for name in (b"meta", b"entries"))
     with env.begin() as txn:
         stamp = payload(b"meta", b"format", txn.get(b"format", db=meta))

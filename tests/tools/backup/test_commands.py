@@ -14,6 +14,7 @@ import shardkv
 from shardkv.errors import Refused
 from shardkv.peer import replica
 from shardkv.shard_copy import first_count
+from shardkv.store import lmdb_engine
 from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
 from shardkv.tools.cli.main import cli
@@ -192,3 +193,20 @@ def test_a_folder_is_not_taken_for_a_cluster(file, tmp_path):
     told = do("inspect", "import", tmp_path / "e", tmp_path / "new/server-0-0")
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["server-0-0"]
     assert "shardkv backup --folder" in told and "upgrade" not in told
+
+
+@pytest.mark.slow
+def test_an_embedded_store_may_grow_while_its_backup_begins(tmp_path, monkeypatch):
+    def write(count: int) -> None:
+        rows = f"{{str(number): bytes(1 << 20) for number in range({count})}}"
+        program = f"import shardkv\nwith shardkv.open_sync('store') as kv: kv.put_many({rows}, check=True)"
+        subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+
+    def open_and_grow(*args, real=lmdb_engine.open_to_read, **options):
+        env = real(*args, **options)
+        write(20)
+        return env
+
+    write(1)
+    monkeypatch.setattr(lmdb_engine, "open_to_read", open_and_grow)
+    assert backup_folder.back_up_folder(tmp_path / "store", tmp_path / "backup").keys == 20

@@ -47,5 +47,5 @@ def _stamps(directory: Path) -> Iterator[Stamp]:
 
 @contextmanager
 def _reading(path: Path, tables: Sequence[str]) -> Iterator[ReadTxn]:
-    with closing(LmdbEngine.open_readonly(path, tables)) as engine, engine.read() as txn:
+    with closing(LmdbEngine.open_readonly(path, tables, growing=True)) as engine, engine.read() as txn:
         yield txn
