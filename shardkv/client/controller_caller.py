@@ -159,6 +159,14 @@ class ControllerCaller(GroupCaller):
         self.in_doubt = False
         return None if reply is None else _routing_in(reply)
 
+    async def look_through(self, group: GroupCaller | None) -> Routing | None:
+        """As `look`, but first ask this group for the controllers: old ones do not know the addresses of new ones. The
+        request goes to the peer that gets the client's calls anyway."""
+        if group is not None:
+            with trio.move_on_after(ALL_S):
+                await self._learn(group.gid, group.likely_leader, replace=False)
+        return await self.look()
+
     async def routing(self) -> Routing:
         """The configuration, from the first leader that answers. There is no deadline. Raises `Refused`."""
         body = await self.call(QUERY, [None], deadline_s=None)
@@ -301,7 +309,7 @@ def router_of(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
             control.likely_leader = control.other_than(control.likely_leader)
         return routing
 
-    router: Router = Router(rpc, query, rng, lambda: control.why, control.refusal, control.look)
+    router: Router = Router(rpc, query, rng, lambda: control.why, control.refusal, control.look_through)
     listed = control.peers()
     control.peers = lambda: list(dict.fromkeys((*router.peers(), *listed)))
     return router

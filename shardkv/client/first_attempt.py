@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -118,7 +119,7 @@ class Request(Generic[T]):
         if self.is_over:
             self._group.replied(self._server, method, now, now - call.began if is_timely else None)
             if now >= self._first.router.look_at:
-                self._first.driver.soon(self._first.router.look)
+                self._first.driver.soon(partial(self._first.router.look, self._group))
         elif call.sent:
             self._begun = Begun(self._group, self._server, call.began if is_timely else now - self._wait_s, call.resume)
         return self.is_over

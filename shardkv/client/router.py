@@ -137,7 +137,8 @@ UNSERVED = "no group serves its shard"
 
 class Router:
     """The knowledge that all calls of a client share. `query` asks the controllers until they reply. `why` says why
-    this takes long, and `refusal` is their `GroupCaller.refusal`. `look` asks all of them once."""
+    this takes long, and `refusal` is their `GroupCaller.refusal`. `look` asks all of them once, also those
+    that the given group knows."""
 
     def __init__(
         self,
@@ -146,7 +147,7 @@ class Router:
         rng: Random,
         why: Callable[[], str] = lambda: "no answer yet",
         refusal: Callable[[], str] = str,
-        look: Callable[[], Awaitable[Routing | None]] | None = None,
+        look: Callable[[GroupCaller | None], Awaitable[Routing | None]] | None = None,
     ) -> None:
         self.rpc = rpc
         self.why = why
@@ -201,11 +202,11 @@ class Router:
             self.rpc.start_soon(lambda: self._ask(scope))
         self._limit_query()
 
-    def look(self) -> None:
-        """Ask all controllers, if that is due. Nobody waits for it."""
+    def look(self, group: GroupCaller | None) -> None:
+        """Ask all controllers, if that is due. Nobody waits for it. `group` is that of the call that has found it due."""
 
         async def take() -> None:
-            if self._look is not None and (routing := await self._look()) is not None:
+            if self._look is not None and (routing := await self._look(group)) is not None:
                 self._take(routing)
 
         if trio.current_time() >= self.look_at and not self.is_closed:
@@ -416,9 +417,9 @@ class GroupFinder:
         """Find the number of the shard. Call this first. It waits for the controllers if the number of shards is not
         known yet."""
         shards = (await self.router.config()).shards
-        self.router.look()
         self.shard = self._of if isinstance(self._of, int) else shard_of(self._of, len(shards))
         group = self.router.group(self.shard, ahead=False)
+        self.router.look(group)
         if group is not None and group.given_up >= len(group.addresses) and not self.router.is_closed:
             group.given_up = 0  # calls may be too short to find out by themselves that all peers are `silent`
             self.router.ask()

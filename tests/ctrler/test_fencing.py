@@ -114,6 +114,29 @@ def test_a_client_that_works_with_the_old_machines_leaves_them_when_it_reaches_a
     after_the_return(body)
 
 
+@pytest.mark.parametrize("tcp", [False, True])
+def test_a_client_whose_calls_all_succeed_leaves_old_controllers_that_know_no_new_one(tcp):
+    async def body(world):
+        old = await start_cluster(world, groups=1, replicas=1, ctrl_peers=1, shards=1)
+        kv = old.client(deadline_s=5.0)
+        await kv.put("k", b"v")
+        old.store.crash()
+        new = with_new_controllers(old)
+        await api.rebuild(new.controller_client(), addresses_of(old), [])
+        old.group(1).crash()
+        old.group(1)._controllers = new.controllers
+        old.group(1).start()
+        old.store.start()
+        await old.store.wait_leader()
+        await trio.sleep(FRESH_S)
+        assert kv._router._routing.age[0] == 0
+        assert (await kv.get("k")).value == b"v"
+        await trio.sleep(ALL_S)
+        assert kv._router._routing.age[0] > 0
+
+    simulate(body, tcp=tcp)
+
+
 @pytest.mark.parametrize(("silent", "deadline_s", "most_s"), [(False, 5.0, 0.3), (True, 5.0, 1.1), (True, 0.5, 0.4)])
 def test_a_first_call_waits_only_for_a_controller_that_is_silent_and_not_beyond_its_deadline(
     silent, deadline_s, most_s
@@ -148,7 +171,7 @@ def test_a_client_learns_new_peers_and_controllers_while_it_works_and_is_silent_
         for _ in range(10):
             await kv.get("k")
             await trio.sleep(0.05)
-        assert kv.requests_sent == sent + 10 + 2  # one QUERY, and one PEER_INFO
+        assert kv.requests_sent == sent + 10 + 3  # one QUERY, and a PEER_INFO each to the group and the controller
         assert (1, "new-peer:7000") in kv._router.peers()
 
     simulate(body, tcp=tcp)
