@@ -16,7 +16,7 @@ group to group until one of them serves the shard. It follows the hints. If they
 controllers again, in a task of its own: a call waits for the controllers only until the first configuration is known.
 
 A client whose calls all succeed would never learn of new peers, nor that its group was given up. So the first call after
-`FRESH_S` lets the router `look` at all controllers. No timer does that: an idle client is silent.
+`FRESH_S` goes through the loop, and lets the router `look` at all controllers. No timer does that: an idle client is silent.
 """
 
 from __future__ import annotations
@@ -202,8 +202,8 @@ class Router:
             self.rpc.start_soon(lambda: self._ask(scope))
         self._limit_query()
 
-    def look(self, group: GroupCaller | None) -> None:
-        """Ask all controllers, if that is due. Nobody waits for it. `group` is that of the call that has found it due."""
+    async def look(self, group: GroupCaller | None) -> None:
+        """Ask all controllers, if that is due. Nobody waits for the answer. `group` is the one that the caller asks next."""
 
         async def take() -> None:
             if self._look is not None and (routing := await self._look(group)) is not None:
@@ -212,6 +212,9 @@ class Router:
         if trio.current_time() >= self.look_at and not self.is_closed:
             self.look_at = trio.current_time() + FRESH_S
             self.rpc.start_soon(take)
+            # Both requests to the group leave in one write. If the look's reply came after the call's, the caller's next
+            # call would find the connection taken, and get a second one.
+            await trio.lowlevel.cancel_shielded_checkpoint()
 
     def _limit_query(self) -> None:
         if self._asking is not None:
@@ -419,7 +422,7 @@ class GroupFinder:
         shards = (await self.router.config()).shards
         self.shard = self._of if isinstance(self._of, int) else shard_of(self._of, len(shards))
         group = self.router.group(self.shard, ahead=False)
-        self.router.look(group)
+        await self.router.look(group)
         if group is not None and group.given_up >= len(group.addresses) and not self.router.is_closed:
             group.given_up = 0  # calls may be too short to find out by themselves that all peers are `silent`
             self.router.ask()

@@ -118,8 +118,6 @@ def test_a_client_that_works_with_the_old_machines_leaves_them_when_it_reaches_a
 def test_a_client_whose_calls_all_succeed_leaves_old_controllers_that_know_no_new_one(tcp):
     async def body(world):
         old = await start_cluster(world, groups=1, replicas=1, ctrl_peers=1, shards=1)
-        kv = old.client(deadline_s=5.0)
-        await kv.put("k", b"v")
         old.store.crash()
         new = with_new_controllers(old)
         await api.rebuild(new.controller_client(), addresses_of(old), [])
@@ -128,6 +126,9 @@ def test_a_client_whose_calls_all_succeed_leaves_old_controllers_that_know_no_ne
         old.group(1).start()
         old.store.start()
         await old.store.wait_leader()
+        await old.group(1).wait_leader()
+        kv = old.client(deadline_s=5.0)
+        await kv.put("k", b"v")
         await trio.sleep(FRESH_S)
         assert kv._router._routing.age[0] == 0
         assert (await kv.get("k")).value == b"v"

@@ -101,7 +101,14 @@ class Cluster:
                 await trio.sleep_forever()
 
     def _server(self, gid: int, requests: RequestSink) -> TcpServer:
-        return TcpServer(bytes(16), gid, 0, requests, access=self.access, limits=self._limits, **self._tls)
+        def sink(some: Sequence[Request]) -> None:
+            for request in some:
+                if request.method == Method.PEER_INFO:  # at any time, so it must not meet a test's faults or counts
+                    request.reply([Code.OK, {"controllers": [self.address]}])
+            if others := [request for request in some if request.method != Method.PEER_INFO]:
+                requests(others)
+
+        return TcpServer(bytes(16), gid, 0, sink, access=self.access, limits=self._limits, **self._tls)
 
     def _from_network(self, requests: Sequence[Request]) -> None:
         self.last_token = requests[0].token

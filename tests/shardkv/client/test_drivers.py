@@ -51,6 +51,12 @@ def patient(monkeypatch):
     monkeypatch.setattr("shardkv.client.session.RECENT_S", 2 * LIMIT_S)
 
 
+@pytest.fixture(autouse=True)
+def never_looking(monkeypatch):
+    """However slow the machine is, no call goes to the loop because it is time to ask the controllers."""
+    monkeypatch.setattr("shardkv.client.router.FRESH_S", 1e6)
+
+
 def ready(kv):
     """After this the client knows the group, and has a connection and a session."""
     assert kv.put("k", b"first") == 1
@@ -81,6 +87,17 @@ def test_the_usual_calls_stay_with_their_caller_on_one_connection(connect, encry
             assert all(put.result(LIMIT_S) for put in puts) and kv.get("large5").value == large
     finally:
         cluster.end()
+
+
+@pytest.mark.parametrize("connect", [on_asyncio, in_threads])
+def test_asking_the_group_for_the_controllers_takes_no_second_connection(cluster, connect, patient):
+    with connect(cluster.address) as kv:
+        ready(kv)
+        router = kv.client._router
+        for _ in range(100):
+            router.look_at = 0.0
+            assert kv.get("k").value == kv.get("k").value == b"first"
+        assert kv.in_loop == 100 and len(router.rpc.wires[router.peers()[0][::-1]]) == 1
 
 
 @everywhere
