@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any
@@ -48,6 +48,10 @@ class AsyncioDriver:
         if wire is None or len(self._queue) + len(wire.guests) >= CALLS_AT_ONCE or not rpc.lends(peer):
             return None
         return _AsyncioCall(rpc, peer)
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """See `Driver.soon`."""
+        self._rpc.soon(call)
 
     def make(self, calls: Sequence[_AsyncioCall], has_write: bool) -> Awaitable[object]:
         """See `Driver.make`."""

@@ -57,6 +57,10 @@ class Driver(Protocol):
         """A call that is not made yet. None if there is no open connection with room, or if this caller cannot use it."""
         ...
 
+    def soon(self, call: Callable[[], object]) -> None:
+        """Make a call in the client's loop."""
+        ...
+
     def make(self, calls: Sequence[Any], has_write: bool) -> Awaitable[object]:
         """Send calls of this driver. Wait until each is answered, has failed, or is late. Some may not be `sent`."""
         ...
@@ -80,6 +84,10 @@ class TrioDriver:
         if connection is None or connection.stream is None or connection.closed or connection.forked:
             return None
         return _TrioCall(self._rpc, connection) if len(connection.calls) < CALLS_AT_ONCE else None
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """See `Driver.soon`."""
+        call()
 
     async def make(self, calls: Sequence[_TrioCall], has_write: bool) -> None:
         """See `Driver.make`."""
@@ -135,6 +143,10 @@ class ThreadDriver:
     def call(self, address: str, gid: int) -> Call | None:
         """See `Driver.call`."""
         return _ThreadCall(self._rpc, (address, gid)) if self._rpc.free_wire((address, gid)) else None
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """See `Driver.soon`."""
+        self._rpc.soon(call)
 
     def make(self, calls: Sequence[_ThreadCall], has_write: bool) -> Awaitable[object]:
         """See `Driver.make`. It blocks the thread. The first call to a peer is the holder of the connection."""

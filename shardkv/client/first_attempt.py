@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -95,8 +96,6 @@ class Request(Generic[T]):
         limit = self._limit
         if group is None or group.is_crowded or not (limit is None or limit > 0):
             return False
-        if self.began >= self._first.router.look_at:  # in the loop, the call and the look share one connection
-            return False
         server = self._server = group.likely_leader
         if (call := self._first.driver.call(server, group.gid)) is None:
             return False
@@ -119,6 +118,8 @@ class Request(Generic[T]):
         is_timely = now - call.began < self._wait_s
         if self.is_over:
             self._group.replied(self._server, method, now, now - call.began if is_timely else None)
+            if now >= self._first.router.look_at:
+                self._first.driver.soon(partial(self._first.router.look, self._group))
         elif call.sent:
             self._begun = Begun(self._group, self._server, call.began if is_timely else now - self._wait_s, call.resume)
         return self.is_over

@@ -115,25 +115,28 @@ def test_a_client_that_works_with_the_old_machines_leaves_them_when_it_reaches_a
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_a_client_whose_calls_all_succeed_leaves_old_controllers_that_know_no_new_one(tcp):
+@pytest.mark.parametrize("idle", [False, True])
+def test_a_client_leaves_old_controllers_that_answer_when_its_group_restarts_with_new_ones(tcp, idle):
     async def body(world):
-        old = await start_cluster(world, groups=1, replicas=1, ctrl_peers=1, shards=1)
+        old = await start_cluster(world, groups=1, replicas=3, ctrl_peers=1, shards=1)
+        kv, group = old.client(deadline_s=5.0), old.group(1)
+        await kv.put("k", b"v")
         old.store.crash()
         new = with_new_controllers(old)
         await api.rebuild(new.controller_client(), addresses_of(old), [])
-        old.group(1).crash()
-        old.group(1)._controllers = new.controllers
-        old.group(1).start()
         old.store.start()
         await old.store.wait_leader()
-        await old.group(1).wait_leader()
-        kv = old.client(deadline_s=5.0)
-        await kv.put("k", b"v")
-        await trio.sleep(FRESH_S)
-        assert kv._router._routing.age[0] == 0
-        assert (await kv.get("k")).value == b"v"
-        await trio.sleep(ALL_S)
-        assert kv._router._routing.age[0] > 0
+        group._controllers = new.controllers
+        for peer in sorted(group.names):
+            group.crash(peer)
+            group.start(peer)
+            await group.wait_leader()
+            await trio.sleep(FRESH_S if idle else 0.2)
+            assert idle or (await kv.get("k")).value == b"v"
+        until = trio.current_time() + 2 * FRESH_S + ALL_S
+        while kv._router._routing.age[0] == 0:
+            assert trio.current_time() < until and (await kv.get("k")).value == b"v"
+            await trio.sleep(0.2)
 
     simulate(body, tcp=tcp)
 
@@ -172,7 +175,7 @@ def test_a_client_learns_new_peers_and_controllers_while_it_works_and_is_silent_
         for _ in range(10):
             await kv.get("k")
             await trio.sleep(0.05)
-        assert kv.requests_sent == sent + 10 + 3  # one QUERY, and a PEER_INFO each to the group and the controller
+        assert kv.requests_sent == sent + 10 + (2 if tcp else 3)  # QUERY and PEER_INFO; the loop also asks the group
         assert (1, "new-peer:7000") in kv._router.peers()
 
     simulate(body, tcp=tcp)

@@ -51,12 +51,6 @@ def patient(monkeypatch):
     monkeypatch.setattr("shardkv.client.session.RECENT_S", 2 * LIMIT_S)
 
 
-@pytest.fixture(autouse=True)
-def never_looking(monkeypatch):
-    """However slow the machine is, no call goes to the loop because it is time to ask the controllers."""
-    monkeypatch.setattr("shardkv.client.router.FRESH_S", 1e6)
-
-
 def ready(kv):
     """After this the client knows the group, and has a connection and a session."""
     assert kv.put("k", b"first") == 1
@@ -89,15 +83,14 @@ def test_the_usual_calls_stay_with_their_caller_on_one_connection(connect, encry
         cluster.end()
 
 
-@pytest.mark.parametrize("connect", [on_asyncio, in_threads])
-def test_asking_the_group_for_the_controllers_takes_no_second_connection(cluster, connect, patient):
+@everywhere
+def test_polling_the_controllers_changes_neither_the_path_of_calls_nor_their_connection(cluster, connect, patient):
     with connect(cluster.address) as kv:
         ready(kv)
-        router = kv.client._router
         for _ in range(100):
-            router.look_at = 0.0
+            kv.client._router.look_at = 0.0
             assert kv.get("k").value == kv.get("k").value == b"first"
-        assert kv.in_loop == 100 and len(router.rpc.wires[router.peers()[0][::-1]]) == 1
+        assert kv.in_loop == 0 and len(cluster.connections) == 1 and cluster.queries > 10
 
 
 @everywhere
