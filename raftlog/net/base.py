@@ -149,7 +149,7 @@ class Transport(Protocol):
 class RpcClient(Protocol):
     """Calls servers by their address: "host:port", or a name in simulations.
 
-    A client that has connections also has `is_moving`, as `TcpRpcClient`.
+    A client that has connections also has `is_moving` and `peers_lost`, as `TcpRpcClient`.
     """
 
     requests_sent: int

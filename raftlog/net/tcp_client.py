@@ -521,6 +521,8 @@ class TcpRpcClient:
         self, cluster_id: bytes = b"", routes: Mapping[str, str] | None = None, token: Token | None = None
     ) -> None:
         self.requests_sent = 0
+        self.peers_lost = 0
+        """How often the last connection to a peer of a group has ended. That peer may have restarted."""
         self._token = token
         self._cluster = cluster_id
         self._routes = routes or {}
@@ -683,6 +685,11 @@ class TcpRpcClient:
             raise
         finally:
             connection.close(why, failure)
+            if connection.stream is not None and connection.gid is not None:
+                peer = connection.address, connection.gid
+                self.peers_lost += all(
+                    one.closed or not one.stream for one in self._all() if (one.address, one.gid) == peer
+                )
 
     async def _talk(self, connection: _Connection, stream: Stream) -> None:
         async with stream, trio.open_nursery() as nursery:

@@ -123,9 +123,9 @@ ASK_S = 10.0
 FRESH_S = 3.0
 """How often a client that makes calls asks all controllers."""
 
-LOOKS_AFTER_SILENCE = 3
-"""A peer that was silent may have restarted with the addresses of new controllers, which old ones do not know. So this many
-looks first ask the group that the client is calling. Not all do: that would cost a busy caller a second connection."""
+LOOKS_AFTER_LOSS = 3
+"""A peer whose connection has ended may have restarted with the addresses of new controllers, which old ones do not know. So
+this many looks first ask the group that the client is calling. If all did, a busy caller would keep a second connection."""
 
 DETOUR_S = 2.0
 """A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
@@ -162,8 +162,9 @@ class Router:
         self._look = look
         self.look_at = inf
         """From this time on, a call must let the router `look`. Any thread may read it."""
-        self.group_looks = 0
-        """How many of the next looks ask a group first. See `LOOKS_AFTER_SILENCE`."""
+        self._peers_lost: int | None = 0
+        self._group_looks = 0
+        """How many of the next looks ask a group first. See `LOOKS_AFTER_LOSS`."""
         self.spare_s = inf
         """How long the last call that has waited for a query can let it wait for a silent controller: half of its time."""
         self._routing: Routing | None = None
@@ -209,9 +210,8 @@ class Router:
             self.rpc.start_soon(lambda: self._ask(scope))
         self._limit_query()
 
-    def look(self, group: GroupCaller | None, *, in_loop: bool = False) -> None:
-        """Ask all controllers, if that is due. Nobody waits for it. `group` is that of the call that has found it due. If
-        that call runs `in_loop`, the group is asked too: its peer may have restarted while the client was idle."""
+    def look(self, group: GroupCaller | None) -> None:
+        """Ask all controllers, if that is due. Nobody waits for it. `group` is that of the call that has found it due."""
 
         async def take(group: GroupCaller | None) -> None:
             if self._look is not None and (routing := await self._look(group)) is not None:
@@ -219,8 +219,11 @@ class Router:
 
         if trio.current_time() >= self.look_at and not self.is_closed:
             self.look_at = trio.current_time() + FRESH_S
-            self.rpc.start_soon(partial(take, group if in_loop or self.group_looks else None))
-            self.group_looks = max(self.group_looks - 1, 0)
+            lost = getattr(self.rpc, "peers_lost", None)  # without connections, no restart is noticed
+            if lost is None or lost != self._peers_lost:
+                self._peers_lost, self._group_looks = lost, LOOKS_AFTER_LOSS
+            self.rpc.start_soon(partial(take, group if self._group_looks else None))
+            self._group_looks = max(self._group_looks - 1, 0)
 
     def _limit_query(self) -> None:
         if self._asking is not None:
@@ -428,7 +431,7 @@ class GroupFinder:
         shards = (await self.router.config()).shards
         self.shard = self._of if isinstance(self._of, int) else shard_of(self._of, len(shards))
         group = self.router.group(self.shard, ahead=False)
-        self.router.look(group, in_loop=True)
+        self.router.look(group)
         if group is not None and group.given_up >= len(group.addresses) and not self.router.is_closed:
             group.given_up = 0  # calls may be too short to find out by themselves that all peers are `silent`
             self.router.ask()
@@ -476,7 +479,6 @@ class GroupFinder:
     async def silent(self, group: GroupCaller) -> None:
         """A group did not reply. When all its peers were silent, the controllers are asked: the group may have left."""
         self._failures += 1
-        self.router.group_looks = LOOKS_AFTER_SILENCE
         self._refusal = group.refusal()
         self._why = self._refusal or f"group {group.gid} is silent: {group.why}"
         self._tell_at = min(self._tell_at, trio.current_time() + TELL_S[0])

@@ -175,7 +175,9 @@ def test_a_client_learns_new_peers_and_controllers_while_it_works_and_is_silent_
         for _ in range(10):
             await kv.get("k")
             await trio.sleep(0.05)
-        assert kv.requests_sent == sent + 10 + (2 if tcp else 3)  # QUERY and PEER_INFO; the loop also asks the group
+        assert kv.requests_sent == sent + 10 + (
+            2 if tcp else 3
+        )  # QUERY and PEER_INFO; without TCP the group is asked too
         assert (1, "new-peer:7000") in kv._router.peers()
 
     simulate(body, tcp=tcp)

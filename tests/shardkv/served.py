@@ -49,6 +49,8 @@ class Cluster:
         self._limits = limits
         self.queries = 0
         """How often the controller was asked."""
+        self.infos = 0
+        """How often the group was asked for the controllers."""
         self.holding = False
         self.held: SimpleQueue[Request] = SimpleQueue()
         self.wall_ahead_ms = 0
@@ -104,6 +106,7 @@ class Cluster:
         def sink(some: Sequence[Request]) -> None:
             for request in some:
                 if request.method == Method.PEER_INFO:  # at any time, so it must not meet a test's faults or counts
+                    self.infos += 1
                     request.reply([Code.OK, {"controllers": [self.address]}])
             if others := [request for request in some if request.method != Method.PEER_INFO]:
                 requests(others)

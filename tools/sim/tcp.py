@@ -139,6 +139,11 @@ class TcpCaller:
         """See `RpcClient`."""
         return self._client.requests_sent
 
+    @property
+    def peers_lost(self) -> int:
+        """See `TcpRpcClient.peers_lost`."""
+        return self._client.peers_lost
+
     def is_moving(self, address: str, gid: int | None) -> bool:
         """See `TcpRpcClient.is_moving`."""
         return self._client.is_moving(_with_port(address), gid)

@@ -4,6 +4,7 @@ import asyncio
 import select
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -85,12 +86,26 @@ def test_the_usual_calls_stay_with_their_caller_on_one_connection(connect, encry
 
 @everywhere
 def test_polling_the_controllers_changes_neither_the_path_of_calls_nor_their_connection(cluster, connect, patient):
+    cluster.faults.append(cluster.new_leader())  # most clients ask a follower first
     with connect(cluster.address) as kv:
         ready(kv)
+        cluster.connections.clear()
         for _ in range(100):
             kv.client._router.look_at = 0.0
             assert kv.get("k").value == kv.get("k").value == b"first"
-        assert kv.in_loop == 0 and len(cluster.connections) == 1 and cluster.queries > 10
+        assert kv.in_loop == 0 and len(cluster.connections) == 1 and cluster.queries > 10 and cluster.infos == 0
+
+
+@everywhere
+def test_a_peer_that_may_have_restarted_between_two_calls_is_asked_for_the_controllers(cluster, connect, patient):
+    with connect(cluster.address) as kv:
+        ready(kv)
+        cluster.close_connections()
+        assert kv.get("k").value == b"first"
+        until = time.monotonic() + LIMIT_S
+        while not cluster.infos:
+            kv.client._router.look_at = 0.0
+            assert kv.get("k").value == b"first" and time.monotonic() < until
 
 
 @everywhere
