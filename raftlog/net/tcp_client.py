@@ -522,7 +522,8 @@ class TcpRpcClient:
     ) -> None:
         self.requests_sent = 0
         self.peers_lost = 0
-        """How often the last connection to a peer of a group has ended. That peer may have restarted."""
+        """How often the last connection to a peer has ended, or a shard group's peer took none. That peer may restart. A dead
+        controller counts only once, because clients dial it again and again."""
         self._token = token
         self._cluster = cluster_id
         self._routes = routes or {}
@@ -685,7 +686,7 @@ class TcpRpcClient:
             raise
         finally:
             connection.close(why, failure)
-            if connection.stream is not None and connection.gid is not None:
+            if connection.gid or (connection.gid == 0 and connection.stream is not None):
                 peer = connection.address, connection.gid
                 self.peers_lost += all(
                     one.closed or not one.stream for one in self._all() if (one.address, one.gid) == peer

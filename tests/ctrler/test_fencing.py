@@ -141,6 +141,30 @@ def test_a_client_leaves_old_controllers_that_answer_when_its_group_restarts_wit
     simulate(body, tcp=tcp)
 
 
+def test_a_client_leaves_old_controllers_also_if_its_group_was_down_for_many_rounds():
+    async def body(world):
+        old = await start_cluster(world, groups=1, replicas=3, ctrl_peers=1, shards=1)
+        kv, group = old.client(deadline_s=1.0), old.group(1)
+        await kv.put("k", b"v", deadline_s=5)
+        old.store.crash()
+        new = with_new_controllers(old)
+        await api.rebuild(new.controller_client(), addresses_of(old), [])
+        old.store.start()
+        await old.store.wait_leader()
+        group._controllers = new.controllers
+        group.crash()
+        for call in range(8):
+            with suppress(Unavailable):
+                await kv.get("k")
+            await trio.sleep(7)
+            if call == 3:
+                group.start()
+                await group.wait_leader()
+        assert kv._router._routing.age[0] > 0
+
+    simulate(body, tcp=True)
+
+
 @pytest.mark.parametrize(("silent", "deadline_s", "most_s"), [(False, 5.0, 0.3), (True, 5.0, 1.1), (True, 0.5, 0.4)])
 def test_a_first_call_waits_only_for_a_controller_that_is_silent_and_not_beyond_its_deadline(
     silent, deadline_s, most_s
