@@ -24,6 +24,12 @@ FENCING = (
     Mutant(
         "a-client-learns-only-by-failure",
         "a client whose calls succeed never asks the controllers: it misses new peers, and that its group was given up",
-        (Edit("shardkv.client.router", "self.rpc.start_soon(take)", "pass"),),
+        (
+            Edit(
+                "shardkv.client.router",
+                "self.rpc.start_soon(partial(take, group if self._group_looks else None))",
+                "pass",
+            ),
+        ),
     ),
 )
