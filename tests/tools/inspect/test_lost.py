@@ -302,6 +302,7 @@ def test_a_delete_that_found_no_key_and_voters_that_are_not_at_hand(tmp_path):
         await trio.sleep(3)
         accident.cluster.group(1).crash()
         await recover(accident.cluster, [1], [old])
+        kv = accident.cluster.client()  # the other would try the dead group first, and could rightly raise `Maybe`
         await kv.delete(KEYS[0], missing_ok=True)
         await kv.txn(txn.delete(KEYS[1]))
         await trio.sleep(3)
