@@ -255,6 +255,15 @@ def test_replay_checks_the_stored_state_against_a_kept_export_or_says_that_it_ha
     assert "the log was not checked" in run("replay", directory, "--to-index", "applied")[1]
 
 
+@pytest.mark.parametrize("better", [0, 1])
+def test_of_peers_whose_logs_begin_alike_the_one_that_knows_most_names_the_gap(better: int, tmp_path: Path) -> None:
+    past = make_past(1)
+    for peer in range(2):
+        past.write(tmp_path, 23 if peer == better else 26, past.last, compact=22, peer=peer)
+    blind = [limit for limit in told(tmp_path, "never written")[1]["limits"] if "the state before" in limit]
+    assert [limit.partition(" the state")[0] for limit in blind] == [f"server-1-{better}: for entries 23..23"]
+
+
 def test_what_one_peer_has_compacted_another_one_tells(tmp_path: Path) -> None:
     past = make_past(1)
     past.write(tmp_path, 26, past.last, compact=22)

@@ -25,7 +25,7 @@ class Question:
 class KeyHistory:
     """An answer, as the objects of `inspect history --json`. `present` is the key in the stored state, and `now` after all
     entries that are certainly committed, None if that cannot be computed. `limits` say what is not known, and `damaged`
-    that damage is among the reasons."""
+    that damage is among the reasons. Of one peer, `unknown` counts the entries that it cannot replay."""
 
     head: Row
     operations: list[Row]
@@ -33,6 +33,7 @@ class KeyHistory:
     now: Row | None
     limits: list[str] = field(default_factory=list)
     damaged: bool = False
+    unknown: int = 0
 
     def rows(self) -> list[Row]:
         """All its objects."""
@@ -57,4 +58,5 @@ def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistor
     with suppress(Unreadable):  # its reason is among the limits
         (now,) = ask("get", peer.place, through_log=True, **options | peer.options(question.shards, through_log=True))
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
-    return KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"])
+    unknown = end.get("unknown", head["first"] - 1)  # a peer before 0.7.0 does not tell
+    return KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)

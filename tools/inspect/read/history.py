@@ -34,7 +34,8 @@ from shardkv.tools.inspect.words import Row, quoted
 
 def history(directory: Path, key: str, export: str | None, shards: int | None, in_hex: bool) -> Iterator[Row]:
     """What happened to a key (in hex): a heading, an object for each operation that touches the key, and last {present,
-    limits, damaged}: the key in the stored state, and what `Past` says. Raises `StoreError`, `NotThere` for a kvsrv."""
+    limits, damaged, unknown}: the key in the stored state, and what `Past` says. Raises `StoreError`, `NotThere` for
+    a kvsrv."""
     with open_peer(directory) as peer:
         here = reach(peer)
         name = bytes.fromhex(key)
@@ -54,7 +55,7 @@ def history(directory: Path, key: str, export: str | None, shards: int | None, i
         for step in chain(begun, steps):
             if isinstance(step, Step):
                 yield from subject.remembered(step) if step.player is None else subject.played(step.player, step.entry)
-        yield {"present": present, "limits": past.limits, "damaged": past.damaged}
+        yield {"present": present, "limits": past.limits, "damaged": past.damaged, "unknown": past.unknown}
 
 
 def token_names(directory: Path) -> Row:

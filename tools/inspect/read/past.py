@@ -49,7 +49,7 @@ class Past:
     be left out. `shards` is the number of shards, None if it is not known.
 
     While `steps` runs, `start` becomes the first state that is used, in words, and `limits` fills with what is not known.
-    `damaged` says that damage is among the reasons.
+    `damaged` says that damage is among the reasons, and `unknown` how many entries are missing or lack the state before them.
     """
 
     def __init__(self, peer: OpenPeer, shards: int | None, export: Path | None = None, since: int = 0) -> None:
@@ -61,6 +61,7 @@ class Past:
         self._limits: list[str] = []
         self.start = ""
         self.damaged = False
+        self.unknown = 0
 
     @property
     def limits(self) -> list[str]:
@@ -209,6 +210,7 @@ class Past:
             if isinstance(item, Gap):
                 self._limits.append(item.text)
                 self.damaged |= item.damage
+                self.unknown += item.last - self._done
                 self._done, self._player = item.last, None
                 yield item
                 continue
@@ -218,11 +220,13 @@ class Past:
                 if not self._blind or self._blind[-1][1] + 1 != self._done:
                     self._blind.append([self._done, self._done])
                 self._blind[-1][1] = self._done
+                self.unknown += 1
             yield Step(item, self._player, later)
 
     def _skip_to(self, index: int) -> None:
         if index > self._done:
             self._limits.append(f"entries {self._done + 1}..{index} are compacted, and no export has them")
+            self.unknown += index - self._done
             self._done, self._player = index, None
 
     def _damage(self, text: str) -> None:
