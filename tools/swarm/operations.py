@@ -17,7 +17,7 @@ from random import Random
 
 import trio
 
-from shardkv.client.router import FRESH_S
+from shardkv.client.router import FRESH_S, Routing
 from shardkv.ctrler import api
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.tools.recovery.copies import Source
@@ -228,8 +228,7 @@ class Operations:
         site, rng = self._site, self._rng
         while True:
             routing = await site.control().routing(deadline_s=None)
-            lost = sorted(site.lost & {*routing.current.groups, *(routing.next or routing.current).groups})
-            if not lost:
+            if not (lost := self._lost_in(routing)):
                 return
             others = routing.current.groups.keys() - site.lost
             to = [gid for gid in site.living() if gid not in routing.current.groups][:1]
@@ -241,9 +240,15 @@ class Operations:
                         await recovery.carry_out(plan, site.addresses(to if not others or rng.random() < 0.5 else []))
                         self._nemesis.happened("operations: a group is recovered")
                 except Refused as refusal:
-                    if not any(words in str(refusal) for words in ("again", "does not answer")):
+                    reasons = ["again", "does not answer"]
+                    if "is no member" in str(refusal) and self._lost_in(await site.control().routing()) != lost:
+                        reasons.append("is no member")  # its leave has ended meanwhile
+                    if not any(words in str(refusal) for words in reasons):
                         raise OperationBroken(f"the recovery of {lost} is refused: {refusal}") from refusal
             await trio.sleep(0.1)
+
+    def _lost_in(self, routing: Routing) -> list[int]:
+        return sorted(self._site.lost & {*routing.current.groups, *(routing.next or routing.current).groups})
 
     # --- old machines ------------------------------------------------------------------------------------------------
 
