@@ -241,8 +241,9 @@ class Operations:
                         self._nemesis.happened("operations: a group is recovered")
                 except Refused as refusal:
                     reasons = ["again", "does not answer"]
-                    if "is no member" in str(refusal) and self._lost_in(await site.control().routing()) != lost:
-                        reasons.append("is no member")  # its leave has ended meanwhile
+                    if "is no member" in str(refusal):  # right only if that group's leave has ended meanwhile
+                        still = self._lost_in(await site.control().routing())
+                        reasons += [f"group {gid} is no member" for gid in lost if gid not in still]
                     if not any(words in str(refusal) for words in reasons):
                         raise OperationBroken(f"the recovery of {lost} is refused: {refusal}") from refusal
             await trio.sleep(0.1)
