@@ -136,9 +136,21 @@ def test_peers_on_several_machines_get_new_disks(site: Advised) -> None:
 
 @tries("diverged")
 def test_a_state_that_differs_is_mended_by_a_start(site: Advised) -> None:
+    def applied(peer: int) -> int:
+        with closing(LmdbEngine.open(site.place(f"server-1-{peer}") / "state", TABLES, None)) as state:
+            with state.read() as txn:
+                return read_applied(txn)[0].index
+
+    def stop_alike() -> bool:
+        """A leader that stops hands over, and only its successor may apply the new term's first entry. Then no majority
+        could outvote the state that differs."""
+        site.do("up", "--detach")
+        until(lambda: len({one.last for one in judge([site.folder]).peers if one.gid}) == 1)
+        site.do("down")
+        return len(set(map(applied, range(3)))) == 1
+
     site.begin("up", 3)
-    until(lambda: len({one.last for one in judge([site.folder]).peers if one.gid}) == 1)
-    site.do("down")
+    until(stop_alike)
     with closing(LmdbEngine.open(site.place("server-1-2") / "state", TABLES, None)) as state:
         machine = GroupMachine(2)
         with SlotEngine(state, machine.tables, 0).write() as txn:
