@@ -67,6 +67,7 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
                 r" -n \d+ --dist \w+ --no-skips( --(timeout|max-worker-restart|durations) \d+| --basetemp \S+)*",
                 options,
             )
+            assert " --timeout " in options  # the step's own limit would find a hanging test far too late
             selections.append(selection)
     marks = sorted(set(re.findall(r"\w+", " ".join(selections))) - {"and", "or", "not"})
     for values in itertools.product((False, True), repeat=len(marks)):
