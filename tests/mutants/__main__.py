@@ -61,9 +61,11 @@ def mutants(
         return
     if renew:
         try:
-            table.renew(chosen, jobs, tell)
+            missed = table.renew(chosen, jobs, tell)
         except table.NotCommitted as error:
             fail(f"a table is of committed code only: {error}", 2)
+        if missed:
+            fail(f"not found: {', '.join(missed)}", NEGATIVE)
         return
     rows: list[dict[str, Any]] = []
 
@@ -98,7 +100,7 @@ def _list(names: list[str], as_json: bool) -> None:
 def _told(row: dict[str, Any]) -> str:
     if "failed" in row:
         return f"{len(row['failed'])} scenarios failed" if row["failed"] else "passed"
-    return f"seed {row['seed']}" if row["found"] else "not found"
+    return f"seed {row['seed']}" if row["found"] else row["text"] or "not found"
 
 
 def _scenarios_table(rows: list[dict[str, Any]]) -> None:

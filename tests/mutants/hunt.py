@@ -2,7 +2,7 @@
 
 `python -m tests.mutants.hunt NAME all|histories SAMPLE SEED...` plants the bug in this process and plays the seeds; one JSON
 object on standard output, see `Hunt`. `python -m tests.mutants.hunt NAME` plays the scenarios without faults instead: a JSON
-object of the titles of those that failed, each with its error.
+object of the titles of those that failed, each with its error. With an empty NAME, the seeds run without a bug.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import cache
 from typing import Any
 
 from shardkv.tools.common.workers import end_with
@@ -39,8 +40,19 @@ class Hunt:
 
 
 def hunt(name: str, seeds: Sequence[int] = range(SEEDS), *, sample: int = 0, invariants: bool = True) -> Hunt:
-    """Play seeds in a process of its own that has the bug: the first `sample` of them all, then on until one finds it."""
-    return Hunt(**_process(name, "all" if invariants else "histories", str(sample), *map(str, seeds)))
+    """Play seeds in a process of its own that has the bug: the first `sample` of them all, then on until one finds it.
+    If that seed also fails without the bug, the bug is not found, and `text` says so."""
+    checks = "all" if invariants else "histories"
+    found = Hunt(**_process(name, checks, str(sample), *map(str, seeds)))
+    if found.found and (control := _without_a_bug(checks, found.seed)).found:
+        text = f"seed {found.seed} also fails without the bug: {control.text}"
+        return Hunt(name, text=text, seeds=found.seeds, cpu_s=found.cpu_s)
+    return found
+
+
+@cache
+def _without_a_bug(checks: str, seed: int) -> Hunt:
+    return Hunt(**_process("", checks, "0", str(seed)))
 
 
 def fault_free(name: str) -> dict[str, str]:
@@ -73,7 +85,8 @@ def scenarios(name: str) -> dict[str, str]:
 
 def main(name: str, invariants: bool, sample: int, seeds: Sequence[int]) -> Hunt:
     """In the process that has the bug."""
-    plant(MUTANTS[name])
+    if name:
+        plant(MUTANTS[name])
     from shardkv.tools.swarm.run import PASSED, play
 
     found = Hunt(name)

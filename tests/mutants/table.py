@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -52,9 +52,9 @@ def write(rows: Mapping[str, Row], file: Path = FILE) -> None:
     file.write_text("".join(lines), encoding="utf-8")
 
 
-def renew(names: Iterable[str], jobs: int, tell: Callable[[str], None]) -> None:
-    """Hunt the bugs that have no row of the present commit, `jobs` at a time, and write each row as it is known. Raises
-    `NotCommitted`."""
+def renew(names: Sequence[str], jobs: int, tell: Callable[[str], None]) -> list[str]:
+    """Hunt the bugs that have no row of the present commit, `jobs` at a time, and write each row as it is known. Returns
+    the bugs that are not found. Raises `NotCommitted`."""
     at = _commit()
     rows = read()
     due = [name for name in names if name not in rows or rows[name].commit != at]
@@ -67,9 +67,13 @@ def renew(names: Iterable[str], jobs: int, tell: Callable[[str], None]) -> None:
         ]
         for done in as_completed(running):
             found = done.result()
-            rows[found.name] = row = _row(found, at, sampled=samples[found.name] > 0)
+            row = _row(found, at, sampled=samples[found.name] > 0)
+            before = rows.get(found.name, row).found_by
+            rows[found.name] = row
             write(rows)
-            tell(f"{found.name}: {row.found_by}, seed {row.seed}, {found.cpu_s:.0f} CPU s")
+            change = f" (before: {before})" if before != row.found_by else ""
+            tell(f"{found.name}: {row.found_by}{change}, seed {row.seed}, {found.cpu_s:.0f} CPU s")
+    return [name for name in names if rows[name].seed is None]
 
 
 def seeds_to_play(known: int, sample: int = SAMPLE) -> list[int]:
@@ -88,7 +92,7 @@ def _is_common(row: Row) -> bool:
 
 
 def _row(found: Hunt, at: str, *, sampled: bool) -> Row:
-    by = found.check.split(": ")[-1] if found.found else f"not found in {found.seeds} seeds"
+    by = found.check.split(": ")[-1] if found.found else found.text or f"not found in {found.seeds} seeds"
     return Row(by, found.caught if sampled else None, found.seed if found.found else None, round(found.cpu_s, 1), at)
 
 

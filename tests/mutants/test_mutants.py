@@ -14,7 +14,7 @@ from shardkv.tools.common.failure import Failure
 from tests.mutants import table
 from tests.mutants.__main__ import mutants
 from tests.mutants.catalogue import MUTANTS
-from tests.mutants.hunt import fault_free, hunt
+from tests.mutants.hunt import Hunt, fault_free, hunt
 from tests.mutants.planting import Edit, Mutant, NotPlanted, changed, plant
 from tests.powercut.planted import STORE as POWERCUT_STORE
 
@@ -64,6 +64,32 @@ def test_nothing_is_planted_too_late_or_where_the_text_is_not() -> None:
 def test_a_planted_bug_is_found_and_named() -> None:
     found = hunt("vote-before-its-save", range(10), sample=2)
     assert found.found and "InvariantBroken" in found.check and found.seeds >= 2 and found.caught >= 1, found
+
+
+@pytest.mark.parametrize(("seed", "is_found"), [(-2, True), (-3, False)])  # no real seeds, since results are cached
+def test_a_seed_counts_only_if_it_passes_without_the_bug(seed, is_found, monkeypatch) -> None:
+    def process(name, checks, sample, seed):
+        return {"name": name, "found": bool(name) or seed == "-3", "seed": int(seed), "text": "Broken"}
+
+    monkeypatch.setattr("tests.mutants.hunt._process", process)
+    found = hunt("a-bug", [seed])
+    assert found.found == is_found
+    assert found.text == ("Broken" if is_found else "seed -3 also fails without the bug: Broken")
+
+
+def test_renewing_the_table_fails_for_a_bug_that_is_not_found_also_when_it_is_resumed(monkeypatch) -> None:
+    first, second, *_ = MUTANTS
+    rows = {first: table.Row("Old", None, 1, 1.0, "earlier")}
+    results = {first: Hunt(first, True, 4, "violation: New"), second: Hunt(second, seeds=300)}
+    monkeypatch.setattr(table, "_commit", lambda: "now")
+    monkeypatch.setattr(table, "read", rows.copy)
+    monkeypatch.setattr(table, "write", rows.update)
+    monkeypatch.setattr(table, "hunt", lambda name, seeds, sample: results.pop(name))
+    told = []
+    assert table.renew([first], 1, told.append) == [] and "New (before: Old), seed 4" in told[0]
+    for _ in range(2):
+        with pytest.raises(Failure, match=f"^not found: {second}$"):
+            mutants(["--table", first, second], standalone_mode=False)
 
 
 def test_the_table_is_read_as_it_was_written_in_the_order_of_the_catalogue(tmp_path: Path) -> None:
