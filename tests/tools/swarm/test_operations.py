@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from random import Random
+from types import SimpleNamespace
+
 import pytest
 import trio
 
+from shardkv.errors import Refused
+from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.nemesis import Nemesis
-from shardkv.tools.swarm.operations import Operations
+from shardkv.tools.swarm.operations import OperationBroken, Operations
 from shardkv.tools.swarm.programs import Counter, WriteLost
 from shardkv.tools.swarm.run import CONVERGE_S
 from shardkv.tools.swarm.shape import draw
@@ -33,6 +38,34 @@ def play_operations(seed):
 def test_groups_are_recovered_after_a_rebuild_and_the_old_machines_do_no_harm():
     marks = play_operations(88)
     assert marks["operations: a group is recovered"] and marks["operations: old machines boot again"]
+
+
+@pytest.mark.parametrize("refused", [2, 3])
+async def test_a_recovery_may_be_refused_only_for_the_group_that_has_just_left(refused, monkeypatch, autojump_clock):
+    groups, plans = dict.fromkeys((1, 2, 3)), []
+
+    async def routing(deadline_s=None):
+        return SimpleNamespace(current=SimpleNamespace(groups=dict(groups)), next=None)
+
+    async def plan(recovery):
+        plans.append(sorted(recovery._lost))
+        del groups[min(recovery._lost)]
+        if len(plans) == 1:
+            raise Refused(f"group {refused} is no member of the configuration, and so has no shards")
+
+    monkeypatch.setattr(Recovery, "plan", plan)
+    operations = object.__new__(Operations)
+    operations._site = SimpleNamespace(
+        lost={2, 3}, living=lambda: [1], control=lambda: SimpleNamespace(routing=routing)
+    )
+    operations._rng, operations._world = Random(0), SimpleNamespace(_wall_ms=lambda host: 0)
+    operations._copies = dict.fromkeys((2, 3))
+    if refused == 2:
+        await operations._recover()
+        assert plans == [[2, 3], [3]]
+    else:
+        with pytest.raises(OperationBroken, match="group 3 is no member"):
+            await operations._recover()
 
 
 class OneAnswer:
