@@ -59,7 +59,7 @@ def renew(names: Sequence[str], jobs: int, tell: Callable[[str], None]) -> list[
     rows = read()
     due = [name for name in names if name not in rows or rows[name].commit != at]
     due.sort(key=lambda name: _known(rows, name))  # first those that are soon found
-    samples = {name: SAMPLE if name not in rows or _is_common(rows[name]) else 0 for name in due}
+    samples = {name: SAMPLE if _known(rows, name) == SEEDS or _is_common(rows[name]) else 0 for name in due}
     with ThreadPoolExecutor(jobs) as pool:
         running = [
             pool.submit(hunt, name, seeds_to_play(_known(rows, name), samples[name]), sample=samples[name])

@@ -77,19 +77,32 @@ def test_a_seed_counts_only_if_it_passes_without_the_bug(seed, is_found, monkeyp
     assert found.text == ("Broken" if is_found else "seed -3 also fails without the bug: Broken")
 
 
+def keep_the_table_in(rows, monkeypatch) -> None:
+    monkeypatch.setattr(table, "_commit", lambda: "now")
+    monkeypatch.setattr(table, "read", rows.copy)
+    monkeypatch.setattr(table, "write", rows.update)
+
+
 def test_renewing_the_table_fails_for_a_bug_that_is_not_found_also_when_it_is_resumed(monkeypatch) -> None:
     first, second, *_ = MUTANTS
     rows = {first: table.Row("Old", None, 1, 1.0, "earlier")}
     results = {first: Hunt(first, True, 4, "violation: New"), second: Hunt(second, seeds=300)}
-    monkeypatch.setattr(table, "_commit", lambda: "now")
-    monkeypatch.setattr(table, "read", rows.copy)
-    monkeypatch.setattr(table, "write", rows.update)
+    keep_the_table_in(rows, monkeypatch)
     monkeypatch.setattr(table, "hunt", lambda name, seeds, sample: results.pop(name))
     told = []
     assert table.renew([first], 1, told.append) == [] and "New (before: Old), seed 4" in told[0]
     for _ in range(2):
         with pytest.raises(Failure, match=f"^not found: {second}$"):
             mutants(["--table", first, second], standalone_mode=False)
+
+
+def test_a_bug_that_was_missed_once_gets_its_turn_in_ci_again(monkeypatch) -> None:
+    assert len(set(table.for_ci())) == table.CI_BUGS
+    name = next(iter(MUTANTS))
+    rows = {name: table.Row("not found", 0, None, 1.0, "earlier")}
+    keep_the_table_in(rows, monkeypatch)
+    monkeypatch.setattr(table, "hunt", lambda name, seeds, sample: Hunt(name, True, 0, caught=sample))
+    assert table.renew([name], 1, print) == [] and table.for_ci() == [name]
 
 
 def test_the_table_is_read_as_it_was_written_in_the_order_of_the_catalogue(tmp_path: Path) -> None:
