@@ -76,6 +76,11 @@ def peer_directories(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob(PEER_PATTERN) if path.is_dir())
 
 
+def example_peer(directories: Sequence[Path]) -> Path:
+    """The one to suggest in a message: if possible a current peer of a shard group, since those have the keys."""
+    return max(directories, key=lambda path: min((split_name(path.name) or (-1,))[0], 1))
+
+
 class Contacts(tuple[str, ...]):
     """Where to look for the controllers: addresses from a file that may be old, or from a command line. `others` are the
     group and the address of the file's other peers: these can tell where the controllers are now."""

@@ -105,17 +105,34 @@ def pieces_before(files: Files, state: Checkpoint) -> Iterator[Piece]:
                     yield piece
 
 
-def _pieces(data: bytes) -> Iterator[Piece]:
-    """The undamaged pieces of one file."""
+def corrupt_files(files: Files) -> Iterator[int]:
+    """The numbers of the files with a corrupt frame. Raises `OSError`."""
+    for number in files.sizes():
+        with suppress(FileNotFoundError):
+            if any(payload is None for _, payload in _frames(files.read(number))):
+                yield number
+
+
+def _frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
+    """The kind and payload of each frame; None for a corrupt one. A last frame that is cut off is left out: its peer may be
+    writing it, or was killed."""
     offset = 0
-    frames: list[tuple[int, bytes]] = []
     while offset + _HEAD.size <= len(data):
         version, kind, length, crc = _HEAD.unpack_from(data, offset)
         if version != _VERSION:
+            yield kind, None
             return
         offset += _HEAD.size + length
-        payload = data[offset - length : offset]
-        if crc32(payload, kind) != crc:
+        if offset <= len(data):
+            payload = data[offset - length : offset]
+            yield kind, payload if crc32(payload, kind) == crc else None
+
+
+def _pieces(data: bytes) -> Iterator[Piece]:
+    """The undamaged pieces of one file."""
+    frames: list[tuple[int, bytes]] = []
+    for kind, payload in _frames(data):
+        if payload is None:
             frames = []
         elif kind == Kind.BEGIN:
             frames = [(kind, payload)]

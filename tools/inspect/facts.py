@@ -117,6 +117,8 @@ class Facts:
     """The databases whose last commit has failed."""
     revokes: bool = False
     """Whether an entry of its log or recent past deletes a shard that was served, after `--accept-loss`."""
+    past_damage: str = ""
+    """What is wrong with its recent past. Empty in the answer of an older peer."""
     disk_ids: Mapping[int, int] = field(default_factory=dict)
     """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
 

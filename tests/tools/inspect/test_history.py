@@ -303,3 +303,25 @@ def test_the_log_of_a_running_peer_may_grow_while_it_is_read(tmp_path: Path) -> 
             with peer.view() as later:
                 assert len(later.log.get("meta", b"large")) == 20 << 20
         running.communicate("\n")
+
+
+def test_no_disk_speaks_for_keys_that_it_does_not_serve(used_disks) -> None:
+    folder = used_disks.folder
+    key, other = (
+        json.loads(run("scan", folder / f"server-{gid}-1", "--json")[1].splitlines()[1])["key"] for gid in (1, 2)
+    )
+    _, out, err = run("history", folder, key)
+    assert "-- now, " in out and "server-1-0.removed" in err and "inspect log DIR --key KEY" in err
+    assert key in run("log", folder, "--key", key)[1]
+    for words in (("get", folder, key), ("sessions", folder)):
+        assert f"such as {folder / 'server-1-1'}" in run(*words)[2]
+    assert "no such key here (this peer is a controller)" in run("get", folder / "server-0-1", key)[1]
+    assert "-- last known, " in run("history", folder / "server-1-1", other)[1]
+    assert "-- last known, " in run("history", (folder / "server-1-1").rename(folder / "server-1-1.replaced"), key)[1]
+
+
+def test_a_cluster_with_a_corrupt_past_is_not_called_wholly_checked(used_disks) -> None:
+    assert "everything was seen" in run(used_disks.folder)[1]
+    min(used_disks.folder.glob("server-1-1/past/*")).write_bytes(bytes(100))
+    code, out, _ = run(used_disks.folder)
+    assert code == 0 and "everything was seen" not in out and "1 corrupt file" in out

@@ -132,6 +132,29 @@ def test_damage_anywhere_only_shortens_the_window(whole, tmp_path):
     assert len(firsts) > 5
 
 
+def test_corruption_is_told_from_a_write_in_progress():
+    good, files = past_format.frame(past_format.Kind.ROWS, b"some rows") * 3, MemoryFiles()
+    files.files = {size: bytearray(good[:size]) for size in range(len(good) + 1)}
+    assert not list(past_format.corrupt_files(files))
+    places = [at for at in range(len(good)) if at % (len(good) // 3) not in range(2, 6)]  # not the lengths
+    files.files = {at: bytearray(good[:at] + bytes([good[at] ^ 4]) + good[at + 1 :]) for at in places}
+    assert list(past_format.corrupt_files(files)) == places
+
+
+@pytest.mark.slow
+def test_the_commands_mention_a_corrupt_past_and_keep_their_exit_codes(whole, tmp_path):
+    directory = shutil.copytree(whole[0], tmp_path / "server-1-0")
+    commands = [(directory,), ("verify", directory), ("history", directory, "k4")]
+    assert not any("recent past" in run(*words)[1] for words in commands)
+    listed = run("verify", directory, "--json")
+    path = min((directory / "past").iterdir())
+    path.write_bytes(path.read_bytes()[:-4] + b"junk")
+    for words in commands:
+        code, out, _ = run(*words)
+        assert code == 0 and "the recent past has 1 corrupt file" in " ".join(out.split()), out
+    assert run("verify", directory, "--json") == listed
+
+
 @pytest.mark.slow
 def test_a_missing_piece_is_noticed_although_it_only_removed_garbage(tmp_path, monkeypatch):
     """Without it, the shard that has left would come back with the right state hash, but without some rows."""

@@ -12,10 +12,11 @@ from typing import Any
 import click
 
 from shardkv.config import MAX_SHARDS
-from shardkv.places import peer_directories
+from shardkv.places import PEER_PREFIX, example_peer, peer_directories
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show, warn_of_unread
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.cli.legacy import RenamedOption
+from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
@@ -120,7 +121,7 @@ def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
 
         return is_backup(paths[0])
     if not is_folder(paths[0] / "state") and (peers := peer_directories(paths[0])):
-        way = f"give that of one peer, such as {peers[0]}, or add --at TIME or --at end"
+        way = f"add --at end or --at TIME, or give that of one peer, such as {example_peer(peers)}"
         fail(f"{paths[0]} is the directory of a cluster: {way}", UNREACHABLE)
     return False
 
@@ -168,6 +169,8 @@ def key_line(row: Row) -> str:
     if row["gid"] is not None:
         where += f", given to group {row['gid']}"
     if not row["found"]:
+        if row.get("at") and row["peer"].startswith(f"{PEER_PREFIX}0-"):  # an embedded store has no position
+            where = "this peer is a controller"
         return f"{row['key']}: no such key here ({where})"
     return f"{row['key']}: version {row['version']}, {row['bytes']} bytes{_expiry(row)} ({where})"
 
@@ -314,8 +317,8 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
 
     DIR is the directory of a cluster or of one peer. In a cluster, the key is followed from group to group. What an
     operation did is found by applying the log, and the exports that the peer has kept, or the one in --export. The last
-    lines say what is not known. If damage is the reason, the exit code is 1. For an entry that is not known to be
-    committed, it shows what the entry would do.
+    lines say what is not known. The exit code is 1 if a corrupt log, state or export is the reason; other gaps leave it
+    at 0. For an entry that is not known to be committed, it shows what the entry would do.
 
     \b
     Example: shardkv inspect history shardkv-data greeting
@@ -329,17 +332,20 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     """
     found = key_history(directory, Question(bytes.fromhex(key_hex(key, in_hex)), in_hex, export, shards))
     scope = scope_of([directory])
-    warn_of_unread([*scope.aside, *scope.beside])
+    if unread := [*scope.aside, *scope.beside]:
+        way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
+        warn(f"not read: {', '.join(map(str, unread))}. {way}")
     if as_json:
         show((with_old_keys("history", row) for row in found.rows()), as_json, str)
     else:
         screen = Screen(whole=in_hex, fold=True)
-        for lines in _history_lines(found):
+        name = directory.absolute().name
+        for lines in _history_lines(found, is_old_disk=name == INSIDE or name.endswith((REPLACED, REMOVED))):
             click.echo(screen.text(lines))
     sys.exit(NEGATIVE if found.damaged else 0)
 
 
-def _history_lines(found: KeyHistory) -> Iterable[str]:
+def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
     rows = list(what_concerns_the_key(found.operations))
     yield HEADER if rows else "-- no operation on it was found"
@@ -354,7 +360,8 @@ def _history_lines(found: KeyHistory) -> Iterable[str]:
     if found.now is None:
         yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
     else:
-        yield f"-- now, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
+        when = "now" if found.now["state"] == "serving" and not is_old_disk else "last known"
+        yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
     yield from (safe(f"-- not known: {limit}") for limit in found.limits)
 
 

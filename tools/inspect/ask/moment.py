@@ -211,7 +211,7 @@ class _Directories:
         reasons = [f"no directory of {named('group', gone)} was read"] if (gone := gids - self._groups.keys()) else []
         times = self._earliest_times(missing, groups)
         if times:
-            reasons.append(f"the earliest time that these disks can show is {iso(max(times))}")
+            reasons.append(f"after that, the earliest time that these disks can show is {iso(max(times))}")
         reasons += [problem for group in groups for problem in group.problems]
         reasons = [*(reasons or ["none of these disks has a copy: give the directories of all groups"]), *self._unread]
         if self._question.with_undecided and not times:

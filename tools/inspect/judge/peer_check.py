@@ -26,6 +26,9 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
     """What `verify` has found in one directory, as one finding with its cause. `whole`: it is in a whole cluster."""
     place, found = str(disk.place), disk.damage
     yield from (Finding("note", "needs-snapshot", place, text) for text in disk.problems if text not in found)
+    if disk.facts and disk.facts.past_damage:
+        advice = "The peer does not need it. For earlier states and `history`, also give the other peers of its group."
+        yield Finding("note", "unreadable", str(disk.place / "past"), disk.facts.past_damage, advice=advice)
     if not found:
         if disk.facts is None:
             text = "it runs an older release, which tells only its damage and its committed entries"

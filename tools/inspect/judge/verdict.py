@@ -186,7 +186,8 @@ def verify_places(paths: Iterable[Path], progress: Progress = lambda done, total
     }
     told = {(str(disk.place), text) for disk in disks for text in disk.problems}
     for found in verdict.findings:
-        if found.severity != "note" and found.kind != "died" and (found.place, found.text) not in told:
+        is_listed = found.severity != "note" or found.kind == "unreadable"
+        if is_listed and found.kind != "died" and (found.place, found.text) not in told:
             row = rows.setdefault(found.place, {"findings": [], "opened": True, "unchecked": []})
             row["findings" if found.severity == "fault" else "unchecked"].append(found.text)
     return [{"place": place, **row} for place, row in rows.items()]

@@ -26,7 +26,7 @@ from shardkv.config import NSHARDS
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.peer.first_format import refuse_old_peer
-from shardkv.places import peer_directories, peer_name
+from shardkv.places import example_peer, peer_directories, peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_slot, state_tables
 from shardkv.store.data_file import (
@@ -81,9 +81,9 @@ def _paths(directory: Path) -> dict[str, Path]:
     if not os.access(directory, os.X_OK):
         raise NotThere(f"this user may not read {directory}")
     found = [kind for kind in ("log", "state") if (directory / kind).is_dir()]
-    if "state" not in found and (peers := [path.name for path in peer_directories(directory)]):
+    if "state" not in found and (peers := peer_directories(directory)):
         raise NotThere(
-            f"{directory} is the directory of a cluster: give that of one peer, such as {directory / peers[0]}"
+            f"{directory} is the directory of a cluster: give that of one peer, such as {example_peer(peers)}"
         )
     if not found:
         raise NotThere(f"{directory} is not the directory of a peer: it has no state/")

@@ -28,6 +28,7 @@ from shardkv.tools.inspect.read.replay import Reach, reach
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.state import HELD, Player, key_row, key_text, moment, record_in
 from shardkv.tools.inspect.read.token_names import token_name, without_verifiers
+from shardkv.tools.inspect.read.window import past_damage
 from shardkv.tools.inspect.read.wording import ROW, Narrator, outcome_for_keys
 from shardkv.tools.inspect.words import Row, quoted
 
@@ -55,7 +56,10 @@ def history(directory: Path, key: str, export: str | None, shards: int | None, i
         for step in chain(begun, steps):
             if isinstance(step, Step):
                 yield from subject.remembered(step) if step.player is None else subject.played(step.player, step.entry)
-        yield {"present": present, "limits": past.limits, "damaged": past.damaged, "unknown": past.unknown}
+        limits = past.limits
+        if limits and (damage := past_damage(directory)):
+            limits.append(damage)
+        yield {"present": present, "limits": limits, "damaged": past.damaged, "unknown": past.unknown}
 
 
 def token_names(directory: Path) -> Row:

@@ -56,6 +56,7 @@ from shardkv.tools.inspect.read.directory import (
 from shardkv.tools.inspect.read.readable import digest
 from shardkv.tools.inspect.read.state import HELD
 from shardkv.tools.inspect.read.survey import Unapplied, facts
+from shardkv.tools.inspect.read.window import past_damage
 from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.words import Row, position, shown
 
@@ -172,6 +173,8 @@ def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -
                         report.facts = facts(peer, view, unapplied) | {"revokes": revokes}
             except (CorruptRecord, CorruptLog, CodecError) as error:
                 report.findings.append(str(error))
+        if report.facts is not None:
+            report.facts["past_damage"] = past_damage(directory)
         return report, peer.running
 
 
@@ -285,7 +288,7 @@ def _revokes(entry: Entry) -> bool:
 
 
 def _past_revokes(directory: Path, view: View) -> bool:
-    """Whether the recent past has such an entry. Damage in past/ is no finding: it only ends the window."""
+    """Whether the recent past has such an entry. Damage ends the search: see `past_damage`."""
     with suppress(OSError, StoreError, CodecError):
         for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
             frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)

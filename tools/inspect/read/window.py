@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 
-from shardkv.peer.past_format import FOLDER, Checkpoint, Piece, checkpoint, pieces_before
+from shardkv.peer.past_format import FOLDER, Checkpoint, Piece, checkpoint, corrupt_files, pieces_before
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_time
 from shardkv.raftlog.types import ZERO, Entry, LogId
@@ -20,7 +21,7 @@ from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.read.directory import NotThere, OpenPeer, View
 from shardkv.tools.inspect.read.shard_count import shard_count
 from shardkv.tools.inspect.read.state import OneView, Player, joins, need_shards
-from shardkv.tools.inspect.words import position
+from shardkv.tools.inspect.words import counted, position
 
 
 @contextmanager
@@ -30,6 +31,15 @@ def open_window(peer: OpenPeer, shards: int | None = None) -> Iterator[Window]:
     shards = shard_count(peer, shards)
     with peer.view(shards) as view:
         yield Window(peer, view, shards)
+
+
+def past_damage(directory: Path) -> str:
+    """What is wrong with a peer's past/, or "". It is no fault: past/ is never synced, so a power cut can cause it."""
+    try:
+        count = len(list(corrupt_files(DiskFiles(directory / FOLDER))))
+    except OSError as error:
+        return f"the recent past cannot be read: {error.strerror}"
+    return f"the recent past has {counted(count, 'corrupt file')}, and begins after the damage" if count else ""
 
 
 class Window:

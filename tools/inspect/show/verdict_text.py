@@ -28,6 +28,8 @@ def headline(verdict: Verdict) -> str:
         words = ["Not everything was checked. What was seen shows no fault." if seen else "Nothing could be checked."]
     elif "accepted-loss" in kinds:
         words = ["No fault."]
+    elif "unreadable" in kinds:
+        words = ["Fine: the logs and states that were read show no loss. Some of the recent past is unreadable."]
     elif "not-read" in kinds:
         words = ["Fine: the disks that were read show no loss."]
     else:
