@@ -67,8 +67,10 @@ def test_a_planted_bug_is_found_and_named() -> None:
 
 
 @pytest.mark.parametrize(("seed", "is_found"), [(-2, True), (-3, False)])  # no real seeds, since results are cached
-def test_a_seed_counts_only_if_it_passes_without_the_bug(seed, is_found, monkeypatch) -> None:
-    def process(name, checks, sample, seed):
+def test_a_seed_counts_only_if_it_passes_without_the_bug(
+    seed: int, is_found: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def process(name: str, checks: str, sample: str, seed: str) -> dict[str, object]:
         return {"name": name, "found": bool(name) or seed == "-3", "seed": int(seed), "text": "Broken"}
 
     monkeypatch.setattr("tests.mutants.hunt._process", process)
@@ -77,26 +79,28 @@ def test_a_seed_counts_only_if_it_passes_without_the_bug(seed, is_found, monkeyp
     assert found.text == ("Broken" if is_found else "seed -3 also fails without the bug: Broken")
 
 
-def keep_the_table_in(rows, monkeypatch) -> None:
+def keep_the_table_in(rows: dict[str, table.Row], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "_commit", lambda: "now")
     monkeypatch.setattr(table, "read", rows.copy)
     monkeypatch.setattr(table, "write", rows.update)
 
 
-def test_renewing_the_table_fails_for_a_bug_that_is_not_found_also_when_it_is_resumed(monkeypatch) -> None:
+def test_renewing_the_table_fails_for_a_bug_that_is_not_found_also_when_it_is_resumed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     first, second, *_ = MUTANTS
     rows = {first: table.Row("Old", None, 1, 1.0, "earlier")}
     results = {first: Hunt(first, True, 4, "violation: New"), second: Hunt(second, seeds=300)}
     keep_the_table_in(rows, monkeypatch)
     monkeypatch.setattr(table, "hunt", lambda name, seeds, sample: results.pop(name))
-    told = []
+    told: list[str] = []
     assert table.renew([first], 1, told.append) == [] and "New (before: Old), seed 4" in told[0]
     for _ in range(2):
         with pytest.raises(Failure, match=f"^not found: {second}$"):
             mutants(["--table", first, second], standalone_mode=False)
 
 
-def test_a_bug_that_was_missed_once_gets_its_turn_in_ci_again(monkeypatch) -> None:
+def test_a_bug_that_was_missed_once_gets_its_turn_in_ci_again(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(set(table.for_ci())) == table.CI_BUGS
     name = next(iter(MUTANTS))
     rows = {name: table.Row("not found", 0, None, 1.0, "earlier")}
