@@ -123,9 +123,11 @@ def _frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
             yield kind, None
             return
         offset += _HEAD.size + length
-        if offset <= len(data):
-            payload = data[offset - length : offset]
-            yield kind, payload if crc32(payload, kind) == crc else None
+        payload = data[offset - length : offset]
+        if crc32(payload, kind) == crc:
+            yield kind, payload
+        elif offset <= len(data):
+            yield kind, None
 
 
 def _pieces(data: bytes) -> Iterator[Piece]:

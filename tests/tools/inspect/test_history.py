@@ -316,8 +316,8 @@ def test_no_disk_speaks_for_keys_that_it_does_not_serve(used_disks) -> None:
     for words in (("get", folder, key), ("sessions", folder)):
         assert f"such as {folder / 'server-1-1'}" in run(*words)[2]
     assert "no such key here (this peer is a controller)" in run("get", folder / "server-0-1", key)[1]
-    assert "-- last known, " in run("history", folder / "server-1-1", other)[1]
-    assert "-- last known, " in run("history", (folder / "server-1-1").rename(folder / "server-1-1.replaced"), key)[1]
+    assert "-- on this disk, " in run("history", folder / "server-1-1", other)[1]
+    assert "-- on this disk, " in run("history", (folder / "server-1-1").rename(folder / "server-1-1.replaced"), key)[1]
 
 
 def test_a_cluster_with_a_corrupt_past_is_not_called_wholly_checked(used_disks) -> None:
@@ -325,3 +325,5 @@ def test_a_cluster_with_a_corrupt_past_is_not_called_wholly_checked(used_disks) 
     min(used_disks.folder.glob("server-1-1/past/*")).write_bytes(bytes(100))
     code, out, _ = run(used_disks.folder)
     assert code == 0 and "everything was seen" not in out and "1 corrupt file" in out
+    run(used_disks.folder, "--html", page := used_disks.folder.parent / "page.html")
+    assert "Some history is unreadable" in page.read_text()

@@ -132,6 +132,11 @@ def test_damage_anywhere_only_shortens_the_window(whole, tmp_path):
     assert len(firsts) > 5
 
 
+def test_a_last_frame_whose_length_is_too_large_counts_if_its_checksum_is_right():
+    good = past_format.frame(past_format.Kind.END, b"")
+    assert list(past_format._frames(good[:2] + b"\4" + good[3:])) == list(past_format._frames(good)) != []
+
+
 def test_corruption_is_told_from_a_write_in_progress():
     good, files = past_format.frame(past_format.Kind.ROWS, b"some rows") * 3, MemoryFiles()
     files.files = {size: bytearray(good[:size]) for size in range(len(good) + 1)}

@@ -360,7 +360,7 @@ def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
     if found.now is None:
         yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
     else:
-        when = "now" if found.now["state"] == "serving" and not is_old_disk else "last known"
+        when = "now" if found.now["state"] == "serving" and not is_old_disk else "on this disk"
         yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
     yield from (safe(f"-- not known: {limit}") for limit in found.limits)
 

@@ -27,7 +27,7 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
     place, found = str(disk.place), disk.damage
     yield from (Finding("note", "needs-snapshot", place, text) for text in disk.problems if text not in found)
     if disk.facts and disk.facts.past_damage:
-        advice = "The peer does not need it. For earlier states and `history`, also give the other peers of its group."
+        advice = "The peer does not need past/, and its group's other peers may have that history."
         yield Finding("note", "unreadable", str(disk.place / "past"), disk.facts.past_damage, advice=advice)
     if not found:
         if disk.facts is None:

@@ -39,7 +39,7 @@ def past_damage(directory: Path) -> str:
         count = len(list(corrupt_files(DiskFiles(directory / FOLDER))))
     except OSError as error:
         return f"the recent past cannot be read: {error.strerror}"
-    return f"the recent past has {counted(count, 'corrupt file')}, and begins after the damage" if count else ""
+    return f"the recent past has {counted(count, 'corrupt file')}, so older history may be gone" if count else ""
 
 
 class Window:

@@ -47,6 +47,8 @@ def heading(verdict: Verdict) -> tuple[str, bool | None]:
     kinds = {found.kind for found in verdict.findings}
     words = {"fine": [], "partial": ["partly checked"], "faulty": ["faulty"]}[verdict.result]
     words += [text for kind, text in _RESERVATIONS.items() if kind in kinds and verdict.result != "faulty"]
+    if verdict.result == "fine" and "unreadable" in kinds:
+        words.append("some history is unreadable")
     return ("; ".join(words).capitalize(), verdict.result == "faulty" or None) if words else ("Fine", False)
 
 
