@@ -67,6 +67,7 @@ from shardkv.ctrler.moves import (
 )
 from shardkv.ctrler.records import ConfigState, Records
 from shardkv.ctrler.repairs import (
+    REBUILD,
     REPAIRS,
     Repairs,
     RetiredGroup,
@@ -437,6 +438,21 @@ class Controller(Records):
         self._change_scope.cancel()
         return change.config.num
 
+    async def cancel_if_it_needs(self, state: ConfigState, gids: Collection[int]) -> bool:
+        """Cancel the running change of this state if it needs one of these groups. Returns whether it does."""
+        if (change := state.running) is None:
+            return False
+        old, new = state.current, change.config
+        moves = [(source, target) for source, target in zip(old.shards, new.shards, strict=True) if source != target]
+        needed = {target for _, target in moves} | (new.groups.keys() - old.groups.keys())
+        if self.repairs().of(new.num) is None:
+            needed |= {source for source, _ in moves}
+        if needed.isdisjoint(gids):
+            return False
+        with suppress(NotRunning):
+            await self.cancel(num=new.num)
+        return True
+
     # --- to carry out a change ---------------------------------------------------------------------------------------
 
     async def init_controller(self) -> ConfigState:
@@ -481,6 +497,7 @@ class Controller(Records):
 
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         old, num = state.current, change.config.num
+        await self._require_no_retired(state, change)
         moves = await self._moves(old, change.config)
         stored = _StoredChange(self, state)
         sizes = ShardSizes(stored)
@@ -528,6 +545,16 @@ class Controller(Records):
         if await self._put_in_force(state, decided) and self._cleans:
             await self.cleaner.clean(num, after_change=True)
         return _outcome(change, decided, self._emptied)
+
+    async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
+        """A group that is retired between `_require_living` and the post finds no change to cancel. A rebuild waits for no
+        group, and may give shards to a lost one."""
+        repairs = self.repairs()
+        repair = repairs.of(change.config.num)
+        if change.cancelled or (repair is not None and repair.kind == REBUILD):
+            return
+        if await self.cancel_if_it_needs(state, repairs.retired):
+            raise ChangeOutdated(f"change {change.config.num} was cancelled")
 
     async def _skip_lost_versions(self, change: Change, moves: Sequence[Move]) -> None:
         """For the shards of a cancelled change that go back to their source, and that a retired target may have served."""

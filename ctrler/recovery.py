@@ -19,7 +19,7 @@ from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import RecoveryOrder, Repair
 from shardkv.ctrler.config_store import CleanupTask
-from shardkv.ctrler.controller import Controller, NotRunning
+from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
 from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, need_level
 from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
@@ -57,17 +57,7 @@ async def retire(
         return repairs._replace(retired=repairs.retired.union(gids), arrived=repairs.arrived | arrived)
 
     await controller.change_repairs(add)
-    state = await controller.read_state()
-    if (change := state.running) is None:
-        return
-    old, new = state.current, change.config
-    moves = [(source, target) for source, target in zip(old.shards, new.shards, strict=True) if source != target]
-    needed = {target for _, target in moves} | (new.groups.keys() - old.groups.keys())
-    if controller.repairs().of(new.num) is None:
-        needed |= {source for source, _ in moves}
-    if needed.intersection(gids):
-        with suppress(NotRunning):
-            await controller.cancel(num=new.num)
+    await controller.cancel_if_it_needs(await controller.read_state(), gids)
 
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:

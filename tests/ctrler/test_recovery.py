@@ -9,6 +9,7 @@ import trio
 
 from shardkv.codes import Code
 from shardkv.ctrler import api
+from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.standing import OwnPast, Retired, refuse_if_retired
@@ -396,6 +397,43 @@ def test_a_recovery_goes_on_with_the_change_that_a_killed_one_has_asked_for_afte
         await api.retire(control, [2], [])
         await killed._post(plan, {})
         assert set((await second.carry_out(plan, {})).groups) == {1}
+        await has_all_keys(cluster)
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("change", ["join", "leave", "move from it", "move to it"])
+def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(change, monkeypatch):
+    checked, retired, post = trio.Event(), trio.Event(), Controller._post
+
+    async def late_post(*args):
+        checked.set()
+        await retired.wait()
+        return await post(*args)
+
+    async def body(cluster, stack):
+        control = cluster.controller_client()
+
+        async def retire():
+            await checked.wait()
+            await api.retire(control, [2], [])
+            retired.set()
+
+        cluster.start_group(3)
+        cluster.start_group(4)  # one new group alone would take no shard from group 2
+        cluster.group(2).crash()
+        monkeypatch.setattr(Controller, "_post", late_post)
+        calls = {
+            "join": lambda: control.join({gid: cluster._servers(gid) for gid in (3, 4)}),
+            "leave": lambda: control.leave([2]),
+            "move from it": lambda: control.move(1, 1),
+            "move to it": lambda: control.move(0, 2),
+        }
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(retire)
+            with pytest.raises(Refused, match="change 2 was cancelled"):
+                await calls[change]()
+        assert 2 not in (await recover(cluster, [2], [disk_of(cluster, stack, 2)])).groups
         await has_all_keys(cluster)
 
     with_keys(body)
