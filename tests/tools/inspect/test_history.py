@@ -23,6 +23,7 @@ from shardkv.raftlog.storage import state_tables, write_applied
 from shardkv.raftlog.types import Entry
 from shardkv.shard_copy import encode_entries, live_position, summary_without_source
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.ask import peer_history
 from shardkv.tools.inspect.judge import key_history
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import moment
@@ -126,6 +127,36 @@ def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others
     monkeypatch.setattr(key_history, "peer_history", read_and_go_on)
     rows, end = told(tmp_path, "k")
     assert (len(rows), [limit.partition(",")[0] for limit in end["limits"]]) == (1, gaps)
+
+
+def test_the_gap_of_a_busy_key_is_that_of_the_peer_that_reaches_back_furthest(tmp_path: Path) -> None:
+    """The other peer has one more write of the key, as a running peer has that is read later."""
+    entries = log(*[p.Put(b"other", b"")] * 3, *[p.Put(b"k", b"1")] * 2)
+    Made(0, entries[:-1], 6, gid=0, compact=entries[1].id).write(tmp_path)
+    Made(1, entries, 7, gid=0, compact=entries[3].id).write(tmp_path)
+    rows, end = told(tmp_path, "k")
+    assert [row["index"] for row in rows] == [6, 7]
+    assert [limit.partition(",")[0] for limit in end["limits"]] == ["server-0-0: entries 1..3 are compacted"]
+
+
+@pytest.mark.parametrize("written", [p.Put(b"k", b"2"), p.Delete(b"k")], ids=["put", "delete"])
+def test_a_write_of_the_key_after_its_operations_were_read_is_mentioned(
+    written: p.Command, tmp_path: Path, monkeypatch
+) -> None:
+    entries = log(p.Put(b"k", b"1"), written)
+    directory = Made(0, entries[:2], 3, gid=0).write(tmp_path)
+
+    def write_before_the_get(verb: str, *args: Any, ask: Any = peer_history.ask, **options: Any) -> Any:
+        if verb == "get":
+            shutil.rmtree(directory)
+            Made(0, entries, 4, gid=0).write(tmp_path)
+        return ask(verb, *args, **options)
+
+    monkeypatch.setattr(peer_history, "ask", write_before_the_get)
+    out = run("history", tmp_path, "k")[1]
+    assert "now, at index 4" in out
+    assert "operations after index 3 may be missing" in out
+    assert "may be missing" not in run("history", tmp_path, "k")[1]
 
 
 def test_a_gap_is_named_also_if_the_newest_peer_does_not_answer(tmp_path: Path, monkeypatch) -> None:

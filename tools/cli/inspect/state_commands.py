@@ -360,6 +360,8 @@ def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
     if found.now is None:
         yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
     else:
+        if found.now["at"][1] > found.head["last"]:
+            yield f"-- the log grew while it was read: operations after index {found.head['last']} may be missing"
         when = "now" if found.now["state"] == "serving" and not is_old_disk else "on this disk"
         yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
     yield from (safe(f"-- not known: {limit}") for limit in found.limits)

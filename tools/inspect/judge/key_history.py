@@ -164,7 +164,8 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
     whole = any(not answer.limits and answer.head["last"] >= stored for answer in answers)
     # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
     current = [one for one in answers if one.head["last"] >= stored] or answers
-    fullest = max(current, key=lambda one: (len(one.operations), -one.unknown))
+    common = min(one.head["last"] for one in current)  # later writes say nothing of how far back a peer reaches
+    fullest = max(current, key=lambda one: (sum(row["index"] <= common for row in one.operations), -one.unknown))
     lacking = (one for one in answers if one.damaged or (one is fullest and not whole))
     limits = [f"{one.head['peer']}: {limit}" for one in lacking for limit in one.limits]
     disputes = list(_disputes(answers, operations))
