@@ -180,13 +180,20 @@ def test_a_learner_that_never_came_is_given_up(site: Advised) -> None:
 
 def roll_back_a_majority(site: Advised) -> None:
     """Only server-1-0 has the value `new`."""
+
+    def has_stored_the_commit() -> bool:
+        """A follower learns of a commit only with the next heartbeat, and the other disks that show it are taken away."""
+        last = max(one.last for one in judge([site.folder]).peers if one.gid)
+        (alone,) = judge([site.place(GROUP[0])]).peers
+        return alone.committed == last.index
+
     site.begin("serve", 3)
     site.stop(*GROUP)
     site.copy(*GROUP[1:])
     site.start(*GROUP)
     site.write(b"new")
     site.write(b"last", [b"key-0"])
-    until(lambda: len({one.last for one in judge([site.folder]).peers if one.gid}) == 1)
+    until(has_stored_the_commit)
     site.stop(*GROUP)
     site.put_back(*GROUP[1:])
 

@@ -323,6 +323,24 @@ def test_a_delete_that_found_no_key_and_voters_that_are_not_at_hand(tmp_path):
     assert (code, "may have committed more on server-1-1 and server-1-2" in text) == (3, True)
 
 
+@pytest.mark.parametrize("knows", [True, False])
+def test_the_last_write_is_in_doubt_if_the_only_disk_with_it_lacks_its_commit(tmp_path, knows):
+    async def script(accident: Accident, kv) -> None:
+        await kv.put(KEYS[0], b"old")
+        await trio.sleep(3)
+        accident.copy("old", 1)
+        await kv.put(KEYS[0], b"new")
+        await trio.sleep(3)
+        await kv.put(KEYS[0], b"last")
+        await trio.sleep(3 if knows else 0.02)
+        accident.cluster.group(1).crash()
+
+    folder = played(tmp_path, script, replicas=3)
+    put_back(folder, "server-1-1", "server-1-2")
+    assert answers(folder) == [(b"a", b"last" if knows else b"new", "no")]
+    assert ("server-1-0 ends with writes that are not known to be committed" in lost(folder)[1]) != knows
+
+
 def test_a_key_that_one_loss_leaves_missing_is_still_in_doubt_after_another(tmp_path):
     async def script(accident: Accident, kv) -> None:
         cluster, (a, b, c) = accident.cluster, KEYS[:3]
