@@ -498,7 +498,7 @@ class SimRpcClient:
         trio.lowlevel.spawn_system_task(work)
 
     async def _reply(self, call: _Call, keep: bool, timeout_s: float) -> Any:
-        with trio.move_on_after(timeout_s):
+        with trio.move_on_after(max(timeout_s, 0.0)):
             await call.done.wait()
         if not self.host.alive:
             await trio.sleep_forever()

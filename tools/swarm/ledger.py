@@ -66,6 +66,8 @@ class Ledger:
         """(group, scope) of each copy of a shard that was begun with `wrong_pages`."""
         self.wrong_pages = False
         """While this is set, the sources of moves send another value instead of `RIGHT_VALUE`."""
+        self.least_page = 0
+        """The sources of moves send pages of this many bytes if they are asked for smaller ones."""
         self.damaged: set[tuple[int, int]] = set()
         """(shard, change) of the moves that were sent a wrong value."""
         self.live_chunks: dict[tuple[int, int, bytes, bytes], bool] = {}
@@ -207,13 +209,16 @@ class WatchedMachine(GroupMachine):
 
     def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
         """See `GroupMachine.read_shard` and `Ledger.wrong_pages`."""
-        return self._damaged(super().read_shard(txn, shard, num, after, max_bytes), shard, num)
+        return self._damaged(super().read_shard(txn, shard, num, after, self._page(max_bytes)), shard, num)
 
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
     ) -> list[Any]:
         """As `read_shard`."""
-        return self._damaged(super().read_live(txn, shard, num, after, max_bytes, rows_first), shard, num)
+        return self._damaged(super().read_live(txn, shard, num, after, self._page(max_bytes), rows_first), shard, num)
+
+    def _page(self, max_bytes: int) -> int:
+        return max(max_bytes, self._ledger.least_page) if self._ledger.least_page else max_bytes
 
     def _damaged(self, reply: list[Any], shard: int, num: int) -> list[Any]:
         if self._ledger.wrong_pages and reply[0] == Code.OK and RIGHT_VALUE in reply[2]:

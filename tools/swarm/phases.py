@@ -31,6 +31,9 @@ from shardkv.tools.swarm.ledger import Ledger
 from shardkv.tools.swarm.nemesis import Nemesis
 
 DRILL_SHARE = 0.7
+SLOW_COMMIT_S, SLOW_PAGE_BYTES = 0.1, 300
+"""On slower disks, the pages of a drill have at least this size. A drill may copy a shard twice, and with one record in
+each page that takes more commits than a step has time for."""
 
 Steps = Iterator[tuple[str, Callable[[], Awaitable[None]]]]
 """What is to be done in turn, each with what is true afterwards. Each step has a time limit of its own."""
@@ -58,8 +61,10 @@ def _drill(calm: Calm) -> Steps:
     scene = Scene(cluster, cluster._controller().controller, calm.ledger, alive, rng)
 
     async def drill() -> None:
+        calm.ledger.least_page = SLOW_PAGE_BYTES if shape.disk.commit_s[1] > SLOW_COMMIT_S else 0
         if await drills[name](scene):
             nemesis.happened(name)
+        calm.ledger.least_page = 0
 
     yield name, drill
 

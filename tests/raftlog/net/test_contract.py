@@ -184,6 +184,23 @@ def test_a_call_that_is_kept_can_be_waited_for_after_its_time_is_over(kind: str)
     play(kind, body)
 
 
+@both
+def test_a_timeout_that_is_over_already_ends_the_call(kind: str) -> None:
+    """A caller that was paused past its deadline computes a negative timeout."""
+
+    async def body(world: World) -> None:
+        await world.start(0, Requests(None))
+        rpc = await world.rpc()
+        with pytest.raises(StillOut) as late:
+            await rpc.call(world.address(0), 42, [], gid=GID, timeout_s=0.05, keep=True)
+        with pytest.raises(CallFailed, match="no answer"):
+            await late.value.reply(-0.3)
+        with pytest.raises(CallFailed, match="no answer"):
+            await rpc.call(world.address(0), 42, [], gid=GID, timeout_s=-0.3)
+
+    play(kind, body)
+
+
 async def _replies(wait: Callable[[float], Awaitable[Any]], expected: str) -> None:
     assert await wait(5.0) == expected
 

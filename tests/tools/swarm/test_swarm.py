@@ -260,6 +260,13 @@ def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
     assert outcome.verdict == "passed", outcome.text
 
 
+@pytest.mark.slow
+def test_a_drill_copies_a_shard_of_many_records_twice_on_slow_disks() -> None:
+    outcome = play(950110)
+    assert outcome.verdict == "passed", outcome.text
+    assert any(mark.endswith("a shard is copied with wrong pages") for mark in outcome.marks)
+
+
 SLOW_DISKS = 140043
 """A world with groups of three, whose commits are as slow as elections."""
 
