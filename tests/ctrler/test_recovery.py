@@ -437,3 +437,36 @@ def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(c
         await has_all_keys(cluster)
 
     with_keys(body)
+
+
+def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(monkeypatch):
+    checked, planned = trio.Event(), trio.Event()
+    post, ask = Controller._post, api.recover
+
+    async def late_post(*args):
+        checked.set()
+        await planned.wait()
+        posted = await post(*args)
+        await trio.sleep(1)  # the recovery sees the leave before it is cancelled
+        return posted
+
+    async def ask_for_recovery(*args):
+        planned.set()
+        return await ask(*args)
+
+    async def body(cluster, stack):
+        async def leave():
+            with pytest.raises(Refused, match="change 2 was cancelled"):
+                await cluster.controller_client().leave([2])
+
+        cluster.group(2).crash()
+        monkeypatch.setattr(Controller, "_post", late_post)
+        monkeypatch.setattr(api, "recover", ask_for_recovery)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leave)
+            await checked.wait()
+            config = await recover(cluster, [2], [disk_of(cluster, stack, 2)])
+        assert (config.num, set(config.groups)) == (3, {1})
+        await has_all_keys(cluster)
+
+    with_keys(body)

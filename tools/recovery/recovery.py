@@ -250,14 +250,25 @@ class Recovery:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(api.recover, self._client, order)
-                routing = await self._wait(
-                    lambda routing: (routing.next or routing.current).groups.keys().isdisjoint(self._lost),
-                    "the recovery has not begun",
-                )
+                config = await self._posted()
                 nursery.cancel_scope.cancel()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        return routing.next if routing.next and routing.current.groups.keys() & self._lost else routing.current
+        return config
+
+    async def _posted(self) -> ShardConfig:
+        """Wait for the recovery's configuration. A leave that was accepted just before the groups were retired also
+        lacks them, but it will be cancelled, so no shard may be copied under its number."""
+        routing = await self._wait(
+            lambda now: (now.next or now.current).groups.keys().isdisjoint(self._lost), "the recovery has not begun"
+        )
+        if routing.next is None or routing.current.groups.keys().isdisjoint(self._lost):
+            return routing.current
+        made, _ = await api.repairs(self._client, self._deadline_s)
+        if any(one.num == routing.next.num for one in made):
+            return routing.next
+        await self._wait(lambda now: now.next != routing.next, "another change still runs")
+        return await self._posted()
 
     async def _copy(self, shard: int, keys: OldShards, config: ShardConfig) -> None:
         gid = config.shards[shard]
