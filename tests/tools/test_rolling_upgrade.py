@@ -194,7 +194,11 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, l
             assert new("upgrade") == f"the cluster is at level {LEVEL} {'now' if level < LEVEL else 'already'}\n"
             if moves:
                 old("ctrl", "leave", 2)
+            assert new.run("upgrade", "--dir", folder).stderr == ""
             new("peer", "stop", names[3])
+            again = new.run("upgrade", "--dir", folder)
+            assert (again.returncode, again.stdout) == (0, f"the cluster is at level {LEVEL} already\n")
+            assert again.stderr == f"shardkv: not every peer's version was checked: no answer from {names[3]}\n"
             back = old.run("peer", "start", names[3], "--dir", folder)
             if level < LEVEL:
                 assert back.returncode and f"{TOO_NEW} {level + 1}" in back.stderr

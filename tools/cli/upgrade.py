@@ -28,7 +28,8 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
     A cluster of the first release is migrated offline instead. Stop it, and put the directories and settings of all its
     peers in --dir. The original stays in DIR/before-upgrade.
 
-    Exit code 1 if a peer is unreachable or still runs the old version, or if the upgrade is not finished.
+    Exit code 1 if a peer is unreachable or still runs the old version, or if the upgrade is not finished. If the
+    cluster has the level already, an unreachable peer only causes a warning.
 
     \b
     Example: shardkv upgrade --dir shardkv-data
@@ -56,7 +57,9 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     from shardkv.tools.cluster.procedures.rolling_upgrade import NotUpgraded, raise_level, stored_level
 
     try:
-        level, raised = with_cluster(known_peers(folder, connect), lambda cluster: raise_level(cluster, tell))
+        level, raised, unchecked = with_cluster(known_peers(folder, connect), lambda peers: raise_level(peers, tell))
+        if unchecked:
+            click.echo(f"shardkv: not every peer's version was checked: {unchecked}", err=True)
     except NotUpgraded as obstacle:
         fail(str(obstacle), NEGATIVE)
     except Failure as failure:

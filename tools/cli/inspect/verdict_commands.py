@@ -111,7 +111,8 @@ def verify(directories: list[Path], as_json: bool) -> None:
     \b
     Examples: shardkv inspect verify shardkv-data
               shardkv inspect verify monday.backup
-    --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong.
+    --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong. What could not be checked
+    goes to standard error.
     """
     files = [path for path in directories if path.is_file()]
     found = [_verified_file(file) for file in files]
@@ -127,6 +128,6 @@ def verify(directories: list[Path], as_json: bool) -> None:
         for one in listed:
             for finding in one["findings"] or ["fine by itself" if wrong or unchecked else one.get("fine", "fine")]:
                 click.echo(finding if one["place"] in finding else f"{one['place']}: {finding}")
-        for line in unchecked:
-            click.echo(line)
+    for line in unchecked:
+        click.echo(line, err=as_json)
     sys.exit((NEGATIVE if wrong else 0) if all(one["opened"] for one in found) else UNREACHABLE)

@@ -30,10 +30,12 @@ LEARN_S = 5.0
 
 
 class Upgraded(NamedTuple):
-    """The cluster's level, and whether a group had a lower one before."""
+    """The cluster's level, and whether a group had a lower one before. `unchecked` names the peers whose version is
+    not known, and why."""
 
     level: int
     raised: bool
+    unchecked: str = ""
 
 
 class NotUpgraded(Exception):
@@ -49,7 +51,7 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
     if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
         raise NotUpgraded(f"the cluster is at level {levels[0]}, but {_obstacles(old)}: restart it with the new one")
     if all(levels.get(row["gid"], 0) >= LEVEL for row in rows) and not (await overview(cluster.controllers)).nameless:
-        return Upgraded(levels[0], raised=False)
+        return Upgraded(levels[0], raised=False, unchecked=_obstacles(rows))
     if obstacles := _obstacles(rows):
         raise NotUpgraded(f"level {LEVEL} needs every peer: {obstacles}. Nothing was changed")
     tell(f"all {len(rows)} peers offer level {LEVEL}: raising it")
