@@ -439,9 +439,11 @@ def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(c
     with_keys(body)
 
 
-def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(monkeypatch):
+@pytest.mark.parametrize("run", ["first", "rerun", "rerun with slow reads"])
+def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(run, monkeypatch):
+    """In a rerun, the request of the interrupted command waits behind the leave."""
     checked, planned = trio.Event(), trio.Event()
-    post, ask = Controller._post, api.recover
+    post, ask, repairs = Controller._post, api.recover, api.repairs
 
     async def late_post(*args):
         checked.set()
@@ -454,6 +456,10 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(m
         planned.set()
         return await ask(*args)
 
+    async def slow_repairs(*args):
+        await trio.sleep(2)
+        return await repairs(*args)
+
     async def body(cluster, stack):
         async def leave():
             with pytest.raises(Refused, match="change 2 was cancelled"):
@@ -465,7 +471,16 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(m
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leave)
             await checked.wait()
-            config = await recover(cluster, [2], [disk_of(cluster, stack, 2)])
+            sources = [disk_of(cluster, stack, 2)]
+            if run != "first":
+                async with trio.open_nursery() as interrupted:
+                    interrupted.start_soon(recover, cluster, [2], sources)
+                    await planned.wait()
+                    await trio.sleep(0.3)
+                    interrupted.cancel_scope.cancel()
+            if run == "rerun with slow reads":
+                monkeypatch.setattr(api, "repairs", slow_repairs)
+            config = await recover(cluster, [2], sources)
         assert (config.num, set(config.groups)) == (3, {1})
         await has_all_keys(cluster)
 

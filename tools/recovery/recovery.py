@@ -134,7 +134,8 @@ class Recovery:
             return None
         plan, repairs = Plan(), Repairs(retired=frozenset(retired), made=tuple(made))
         need_all_left_out(lost, current, repairs)
-        running = [one for one in made if one.kind == RECOVERY and one.num > current.num and lost & set(one.lost)]
+        num = None if following is None else following.num  # `made` was read later, and may have a later change
+        running = [one for one in made if one.kind == RECOVERY and one.num == num and lost & set(one.lost)]
         if running and set(running[0].lost) != lost & current.groups.keys():
             raise Refused(
                 f"a recovery of {listed('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
@@ -236,7 +237,7 @@ class Recovery:
         routing = await self._wait(lambda now: now.next is None or now.next.groups.keys().isdisjoint(lost), runs)
         plan = await self.plan() or Plan()
         if routing.next is not None and plan.posted is None:
-            await self._wait(lambda now: now.next is None, runs)
+            await self._wait(lambda now: now.current.num > routing.current.num, runs)
             plan = await self.plan() or Plan()
         known = agreed.held.items() | {(shard, id(source)) for shard, source in agreed.sources.items()}
         if not plan.held.items() | {(shard, id(source)) for shard, source in plan.sources.items()} <= known:
@@ -267,7 +268,7 @@ class Recovery:
         made, _ = await api.repairs(self._client, self._deadline_s)
         if any(one.num == routing.next.num for one in made):
             return routing.next
-        await self._wait(lambda now: now.next != routing.next, "another change still runs")
+        await self._wait(lambda now: now.current.num > routing.current.num, "another change still runs")
         return await self._posted()
 
     async def _copy(self, shard: int, keys: OldShards, config: ShardConfig) -> None:
