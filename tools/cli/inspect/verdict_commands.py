@@ -111,8 +111,8 @@ def verify(directories: list[Path], as_json: bool) -> None:
     \b
     Examples: shardkv inspect verify shardkv-data
               shardkv inspect verify monday.backup
-    --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong. What could not be checked
-    goes to standard error.
+    --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong. A corrupt recent past
+    only causes a warning on standard error.
     """
     files = [path for path in directories if path.is_file()]
     found = [_verified_file(file) for file in files]
@@ -124,10 +124,13 @@ def verify(directories: list[Path], as_json: bool) -> None:
     listed = [one for one in found if one["findings"] or not one["unchecked"] or Path(one["place"]) in directories]
     if as_json:
         put_out({one["place"]: one["findings"] for one in listed})
+        for one in found:  # scripts that check one healthy peer expect no warning about the absent ones
+            for text in one["unchecked"] if Path(one["place"]).name == "past" else ():
+                click.echo(f"{one['place']}: {text}", err=True)
     else:
         for one in listed:
             for finding in one["findings"] or ["fine by itself" if wrong or unchecked else one.get("fine", "fine")]:
                 click.echo(finding if one["place"] in finding else f"{one['place']}: {finding}")
-    for line in unchecked:
-        click.echo(line, err=as_json)
+        for line in unchecked:
+            click.echo(line)
     sys.exit((NEGATIVE if wrong else 0) if all(one["opened"] for one in found) else UNREACHABLE)
