@@ -404,7 +404,8 @@ class ControllerService:
         """Cancel the change with this number, or of this request. A repeat has the same answer, and no further effect."""
         state = await self.controller.read_state()
         if isinstance(wanted, int):
-            num = checked_int(wanted, 1, state.current.num + (state.running is not None), "the number of a change")
+            last = state.running.config if state.running else state.current  # a recovery may skip numbers
+            num = checked_int(wanted, 1, last.num, "the number of a change")
         elif state.running is not None and state.running.request == wanted:
             # The store decides, not the queue: the repeats of a change that an earlier leader began wait there, too.
             num = state.running.config.num

@@ -485,3 +485,28 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(r
         await has_all_keys(cluster)
 
     with_keys(body)
+
+
+@pytest.mark.parametrize("copied", [(), (1,)])
+def test_a_recovery_whose_number_has_jumped_can_be_cancelled(copied):
+    async def body(old, stack):
+        old.store.crash()
+        old.group(2).crash()
+        cluster = with_new_controllers(old)
+        control, source = cluster.controller_client(), disk_of(old, stack, 2)
+        await api.rebuild(control, addresses_of(old), [2])
+        killed = Recovery(control, [2], [source])
+        plan = await killed.plan()
+        await api.retire(control, [2], [])
+        config = await killed._post(plan, {})
+        killed._num = config.num
+        assert config.num > (await control.query()).num + 1
+        for shard in copied:
+            await killed._copy(shard, source.keys([shard]), config)
+        await control.cancel()
+        after = (await killed._wait(lambda now: now.next is None, "it still runs")).current
+        assert set(after.shards_of(2)) == {1, 3} - set(copied)
+        assert set((await recover(cluster, [2], [source])).groups) == {1}
+        await has_all_keys(cluster)
+
+    with_keys(body)

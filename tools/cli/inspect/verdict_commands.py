@@ -111,8 +111,8 @@ def verify(directories: list[Path], as_json: bool) -> None:
     \b
     Examples: shardkv inspect verify shardkv-data
               shardkv inspect verify monday.backup
-    --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong. A corrupt recent past
-    only causes a warning on standard error.
+    --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong. Unlike the text, it omits
+    what could not be checked; `shardkv inspect DIR --json` has that. A corrupt recent past causes a warning.
     """
     files = [path for path in directories if path.is_file()]
     found = [_verified_file(file) for file in files]
