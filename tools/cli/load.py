@@ -30,7 +30,11 @@ from shardkv.user_files import BadText
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 @click.option("--keep-existing", is_flag=True, help="Write only the keys that are missing.")
-@click.option("--skip-locks", is_flag=True, help="Skip rows that look like a lock: 16 binary bytes with an expiry.")
+@click.option(
+    "--skip-locks",
+    is_flag=True,
+    help="Skip rows that look like a lock: an expiry, and 16 bytes, not all printable ASCII.",
+)
 @click.option("--dry-run", is_flag=True, help="Write nothing. List the stored rows whose values would be overwritten.")
 @click.option("--create", is_flag=True, help="Create an embedded store in --dir, if there is none.")
 @click.option("--key-column", default="key", show_default=True, metavar="NAME", help="The CSV column of the keys.")
