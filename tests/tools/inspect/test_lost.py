@@ -268,6 +268,7 @@ def test_two_losses_in_a_row(tmp_path):
         cluster.group(1).crash()
         await recover(cluster, [1], [old])
         await accident.move(2)
+        assert (await kv.get(e)).value == b"base"  # finds the new owner: a write to the lost group would raise Maybe
         for key in (a, f, b):  # after the first delete, the hash is that of the old copy again
             await kv.put(key, b"second")
             await kv.put(c, b"first") if key == f else await kv.delete(key)
