@@ -32,8 +32,8 @@ _VITAL = (
     "shardkv.raftlog.",
     "shardkv.store.",
     "shardkv.peer.kvsrv.",
-    "shardkv.peer.kvsrv_direct.",
-    "shardkv.peer.kvsrv_shared.",
+    "shardkv.embedded.kvsrv_direct.",
+    "shardkv.embedded.kvsrv_shared.",
 )
 _STATELESS = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog.machine.")
 """These parts of `raftlog` only decode and send."""

@@ -1,7 +1,7 @@
 """The embedded store: `open` on Trio and asyncio, `open_sync` in scripts and threads.
 
 It has the calls of `connect` and `connect_sync`, and needs no port. It is a kvsrv that the client calls directly
-(`shardkv.peer.kvsrv_direct`, or with `shared=True` `shardkv.peer.kvsrv_shared`).
+(`shardkv.embedded.kvsrv_direct`, or with `shared=True` `shardkv.embedded.kvsrv_shared`).
 
     connection    one for each client
     server        one for each Trio loop that has clients

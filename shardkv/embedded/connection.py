@@ -19,10 +19,10 @@ from shardkv.client.background import closing
 from shardkv.client.loop import loop
 from shardkv.client.runtime import InProcess
 from shardkv.codes import Code, error
+from shardkv.embedded.handoffs import Handoff
+from shardkv.embedded.kvsrv_shared import SharedKvServer
 from shardkv.embedded.server import Call, FolderServer, blocked_text
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.peer.handoffs import Handoff
-from shardkv.peer.kvsrv_shared import SharedKvServer
 from shardkv.protocol import KeyCommand, Method
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
 from shardkv.replies import Reply, Versioned, decode_reply

@@ -15,9 +15,9 @@ from weakref import WeakValueDictionary
 
 from shardkv.embedded.folder import STAMP, STATE, TABLES, as_client_errors, create_if_missing, open_for_keys
 from shardkv.embedded.forks import no_fork
+from shardkv.embedded.kvsrv_direct import Common
+from shardkv.embedded.kvsrv_shared import SharedCommon
 from shardkv.errors import Unavailable
-from shardkv.peer.kvsrv_direct import Common
-from shardkv.peer.kvsrv_shared import SharedCommon
 from shardkv.store.multi_process import ASK_S, MultiProcessEngine, write_lock
 
 _Identity = tuple[int, int]

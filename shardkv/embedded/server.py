@@ -22,13 +22,13 @@ from shardkv.client.loop import loop
 from shardkv.codes import MAX_REASON_CHARS, Code, error
 from shardkv.embedded.database import Database, acquire
 from shardkv.embedded.folder import LEVEL, STATE, as_client_errors
+from shardkv.embedded.kvsrv_direct import DirectKvServer
+from shardkv.embedded.kvsrv_shared import SharedCommon, SharedKvServer
+from shardkv.embedded.shared_lock_queues import SharedLockQueues
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import LOOK_S, STATE_STALL_S, watch_disk
-from shardkv.peer.kvsrv_direct import DirectKvServer
-from shardkv.peer.kvsrv_shared import SharedCommon, SharedKvServer
 from shardkv.peer.server import GroupServer
-from shardkv.peer.shared_lock_queues import SharedLockQueues
 from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import report

@@ -10,7 +10,6 @@ shard_views                    a shard as of one moment, for a backup
 past, past_format              the undo log for `inspect`
 initial_copy                   which flushes that log leaves out
 kvsrv                          a single server without Raft
-kvsrv_direct, kvsrv_shared     the same as an embedded store, of one process or of several
 suspends                       a clock that counts the time in which the machine sleeps
 replica                        a disk with its node: raft_replica or kvsrv_replica
 host                           puts all of it together, and runs it

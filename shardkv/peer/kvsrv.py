@@ -1,7 +1,7 @@
 """kvsrv: a single server that stores its state in one LMDB database, without Raft and without a log (MIT 6.5840 lab
 2).
 
-`shardkv.open` uses it inside the caller's process (`shardkv.peer.kvsrv_direct`). A cluster can use one to keep its
+`shardkv.open` uses it inside the caller's process (`shardkv.embedded.kvsrv_direct`). A cluster can use one to keep its
 configuration: `shardkv.peer.kvsrv_replica` does that.
 
 **The rule**: a client gets the reply to a write only after the commit. Operations that wait at the same time share a
@@ -220,7 +220,7 @@ class KvServer:
             self.machine.watchers = watchers
             replies, alarm = found
             self._set_alarm(alarm)
-            self._committing = False  # last: from now on, other threads may commit (`shardkv.peer.kvsrv_direct`)
+            self._committing = False  # last: from now on, other threads may commit (`shardkv.embedded.kvsrv_direct`)
             for (_, done), reply in zip(batch, replies, strict=True):
                 done(Applied(reply, at.position))
             if isinstance(watchers, Watchers):

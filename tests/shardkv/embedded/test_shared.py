@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 import shardkv
-from shardkv.peer.shared_lock_queues import STARVED_S
+from shardkv.embedded.shared_lock_queues import STARVED_S
 from shardkv.store import multi_process
 from shardkv.store.data_file import note_failure
 from shardkv.store.directory import has_owner, locked_by_others
@@ -184,7 +184,7 @@ def test_a_process_that_starts_after_a_step_of_the_wall_clock_has_the_same_time(
 
 
 def test_a_process_that_releases_a_lock_gives_way_to_a_waiter_of_another(kv, other, monkeypatch):
-    monkeypatch.setattr("shardkv.peer.shared_lock_queues.GIVE_WAY_S", 3600)
+    monkeypatch.setattr("shardkv.embedded.shared_lock_queues.GIVE_WAY_S", 3600)
     with kv.lock("job", ttl=3600):
         other.send("(lock := kv.lock('job', ttl=3600)).__enter__(), kv.add('n'), lock.__exit__(None, None, None)")
         until(lambda: locked_by_others(store_of(kv)._engine.owner, 1, 0))

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, cast
 
+from shardkv.embedded.kvsrv_direct import EmbeddedWriter
 from shardkv.peer.kvsrv import BATCH_MAX
-from shardkv.peer.kvsrv_direct import EmbeddedWriter
 from shardkv.protocol import KeyCommand
 from shardkv.store.writer import _Job
 

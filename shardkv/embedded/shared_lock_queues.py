@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
-from shardkv.peer.kvsrv_shared import POLL_S, boot_s
+from shardkv.embedded.kvsrv_shared import POLL_S, boot_s
 from shardkv.peer.lock_queues import LockQueues, _Queue, _Waiter
 from shardkv.store.directory import lock_range, locked_by_others
 from shardkv.store.multi_process import MultiProcessEngine

@@ -21,12 +21,12 @@ from typing import Any, TypeVar
 
 import trio
 
+from shardkv.embedded.handoffs import Handoff, HandoffWriter
+from shardkv.embedded.kvsrv_direct import Common, DirectKvServer
 from shardkv.limits import MAX_KEY_BYTES
 from shardkv.machine import reasons, versioned
 from shardkv.machine.watches import RECENT_KEYS, RecentKeys
-from shardkv.peer.handoffs import Handoff, HandoffWriter
 from shardkv.peer.kvsrv import WRITE, Item
-from shardkv.peer.kvsrv_direct import Common, DirectKvServer
 from shardkv.protocol import KeyCommand, Transact
 from shardkv.raftlog.group_clock import WITH_A_COMMIT, GroupClock
 from shardkv.raftlog.machine import Alarm, AppliedAt, NotLeader, Unknown
