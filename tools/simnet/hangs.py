@@ -11,12 +11,12 @@ import trio
 from trio.lowlevel import Task
 
 from shardkv.tools.simnet.current import HOST
+from shardkv.tools.simnet.own_code import SIMULATOR
 from shardkv.tools.simnet.tasks import tree
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
 
-SIMULATOR = __name__.rpartition(".")[0]
 PLUMBING = ("trio", "asyncio", "outcome", "contextlib", SIMULATOR, "shardkv.tools.pytest_plugin")
 """Their lines tell nobody what a program does."""
 HEADING = "what the tasks were waiting for:"

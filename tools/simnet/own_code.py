@@ -9,6 +9,7 @@ from pathlib import PurePath
 from types import CodeType, FrameType
 from typing import NamedTuple
 
+SIMULATOR = "shardkv.tools.simnet"
 STANDARD = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
 TOOLS = (__name__.partition(".")[0], "trio", "outcome", "anyio", "pytest", "_pytest", "hypothesis")
 """Packages that run a program, and are no part of it."""

@@ -9,6 +9,7 @@ from contextlib import suppress
 from types import BuiltinFunctionType, FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from shardkv.tools.simnet.own_code import SIMULATOR
 from shardkv.tools.simnet.redirects import copy_of
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def note_scratch(host: Host, place: Place) -> None:
     if host._world._sweep is None or not host._world.strict or place.folder is not None or not _outside(host, place):
         return
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_globals.get("__package__") == __package__:
+    while frame is not None and str(frame.f_globals.get("__package__")).startswith(SIMULATOR):
         frame = frame.f_back
     if frame is not None and frame.f_globals is vars(tempfile):
         host._handles.scratch[place.path] = os.lstat(place.path)

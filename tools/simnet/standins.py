@@ -34,14 +34,12 @@ import trio.testing
 
 from shardkv.tools.simnet.current import host_or_none, refuse
 from shardkv.tools.simnet.log_handlers import add_handler
+from shardkv.tools.simnet.own_code import SIMULATOR
 from shardkv.tools.simnet.redirects import Redirect, copy_of
 from shardkv.tools.simnet.sockets import FIRST_FD, RealSocket, Socket, TrioSocket, socket_pair
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
-
-OURS = __name__.rpartition(".")[0]
-"""Modules of this package keep the real things."""
 
 OnHost = Callable[..., Any]
 
@@ -317,7 +315,7 @@ def _exchange(table: dict[int, Any]) -> None:
     for name, module in list(sys.modules.items()):
         known = _names.get(name)
         if known is None or known[0] is not module:
-            if not isinstance(module, ModuleType) or name.startswith(OURS):
+            if not isinstance(module, ModuleType) or name.startswith(SIMULATOR):  # which keeps the real things
                 continue
             known = _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in table])
         for key in known[1]:
