@@ -28,7 +28,7 @@ from shardkv.tools.sim.network import SimNetwork
 from shardkv.tools.sim.points import kill_all, watching
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, sub_rng
-from shardkv.tools.simnet.virtual_time import run_virtual
+from shardkv.tools.simnet.base.virtual_time import run_virtual
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
 
 PATIENCE_S = 0.5

@@ -17,7 +17,7 @@ from shardkv.tools.pytest_plugin.replay import replay
 
 if TYPE_CHECKING:
     from shardkv.tools.sim.point_sweep import PointSweep, Run
-    from shardkv.tools.simnet.sweep import Ending
+    from shardkv.tools.simnet.sweeps.sweep import Ending
 
 NOT_TRIED = "no crash was tried"
 USAGE = (

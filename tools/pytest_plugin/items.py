@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from shardkv.tools.sim.point_sweep import Run
     from shardkv.tools.simnet import World
     from shardkv.tools.simnet.faults import Plan
-    from shardkv.tools.simnet.play import Play
-    from shardkv.tools.simnet.sweep import Cause
+    from shardkv.tools.simnet.sweeps.play import Play
+    from shardkv.tools.simnet.sweeps.sweep import Cause
 
 FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
 HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")

@@ -1,4 +1,4 @@
-"""The marker `sim_sweep`: a test in a world is played for every crash point (`shardkv.tools.simnet.sweep`).
+"""The marker `sim_sweep`: a test in a world is played for every crash point (`shardkv.tools.simnet.sweeps.sweep`).
 
 Those plays are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is one.
 So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one play.
@@ -18,8 +18,8 @@ from shardkv.tools.pytest_plugin.options import given, spelled
 from shardkv.tools.pytest_plugin.replay import fails_softly, replay
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.play import Play
-    from shardkv.tools.simnet.sweep import Cause, Ending
+    from shardkv.tools.simnet.sweeps.play import Play
+    from shardkv.tools.simnet.sweeps.sweep import Cause, Ending
 
 MARKER = 'sim_sweep("host", ..., recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
@@ -70,8 +70,8 @@ def _is_right(marker: Any) -> bool:
 
 
 def _swept(item: pytest.Item, marker: Any) -> Verdict:
-    from shardkv.tools.simnet.play import Cut, Play
-    from shardkv.tools.simnet.sweep import Sweep
+    from shardkv.tools.simnet.sweeps.play import Cut, Play
+    from shardkv.tools.simnet.sweeps.sweep import Sweep
 
     state, points = state_of(item), given(item.config, "--sim-points")
     if points not in (None, "all"):
@@ -116,7 +116,7 @@ def _play_unreported(item: pytest.Item, failed: dict[Play, pytest.TestReport], p
 
 def _playing() -> Any:
     """What the worlds of this process have in common. None if no test has imported them."""
-    return getattr(sys.modules.get("shardkv.tools.simnet.current"), "playing", None)
+    return getattr(sys.modules.get("shardkv.tools.simnet.base.current"), "playing", None)
 
 
 def _of_check_crashes() -> str:

@@ -48,7 +48,7 @@ from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.tcp import TOKENS, TcpDriver, TcpNetwork
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet import World
-from shardkv.tools.simnet.current import playing
+from shardkv.tools.simnet.base.current import playing
 
 
 @dataclass(slots=True)

@@ -20,7 +20,7 @@ from shardkv.tools.sim.directories import Copies, cluster_id
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.points import SimTrap, kill, watching
 from shardkv.tools.sim.world import SimWorld
-from shardkv.tools.simnet.current import for_real
+from shardkv.tools.simnet.base.current import for_real
 
 
 class CrashableGroups(CrashableCluster):

@@ -23,7 +23,7 @@ from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.api import DiskError, Entry, Peer, State, open_peer
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld
-from shardkv.tools.simnet.current import for_real
+from shardkv.tools.simnet.base.current import for_real
 
 
 def cluster_id(world: SimWorld) -> bytes:

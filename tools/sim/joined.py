@@ -21,7 +21,7 @@ from shardkv.tools.sim.tcp import TOKENS, Machine, TcpHost, TcpNetwork
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet import Host, LinkConditions, World
-from shardkv.tools.simnet.current import host_or_none, this_host
+from shardkv.tools.simnet.base.current import host_or_none, this_host
 
 LOSS = 0.1
 """The share of packets that the fault `loss` of a cluster loses, like that of a world."""

@@ -42,8 +42,8 @@ from shardkv.raftlog.net.base import (
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
 from shardkv.raftlog.net.tcp_client import BACKOFF_S
 from shardkv.tools.common.cuts import CutLinks, between, partitioned
-from shardkv.tools.simnet.seeds import sub_rng
-from shardkv.tools.simnet.virtual_time import VirtualClock
+from shardkv.tools.simnet.base.seeds import sub_rng
+from shardkv.tools.simnet.base.virtual_time import VirtualClock
 
 
 @dataclass(frozen=True, slots=True)

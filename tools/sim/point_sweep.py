@@ -16,8 +16,8 @@ from typing import NamedTuple
 from shardkv.tools.sim.group import ON_READY, SimGroup
 from shardkv.tools.sim.points import kill_all, watching_all
 from shardkv.tools.sim.world import SimWorld
-from shardkv.tools.simnet.seeds import sub_rng
-from shardkv.tools.simnet.sweep import Ending
+from shardkv.tools.simnet.base.seeds import sub_rng
+from shardkv.tools.simnet.sweeps.sweep import Ending
 
 MOST_CRASHES = 100
 MOST_FAILURES = 20

@@ -13,7 +13,7 @@ from shardkv.tools.harness.crash_points import crashed_at
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.tcp import TcpHost
 from shardkv.tools.sim.world import StartEnded
-from shardkv.tools.simnet.tasks import runs_below
+from shardkv.tools.simnet.base.tasks import runs_below
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, World
-from shardkv.tools.simnet.current import HOST, playing
+from shardkv.tools.simnet.base.current import HOST, playing
 
 CLUSTER = bytes(16)
 PORT = 7000

@@ -24,10 +24,11 @@ from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.sim.tcp import TcpNetwork
 from shardkv.tools.sim.watch import Watch
-from shardkv.tools.simnet import World, hangs
-from shardkv.tools.simnet.seeds import Trace as Trace
-from shardkv.tools.simnet.seeds import sub_rng as sub_rng
-from shardkv.tools.simnet.virtual_time import run_virtual
+from shardkv.tools.simnet import World
+from shardkv.tools.simnet.base import hangs
+from shardkv.tools.simnet.base.seeds import Trace as Trace
+from shardkv.tools.simnet.base.seeds import sub_rng as sub_rng
+from shardkv.tools.simnet.base.virtual_time import run_virtual
 
 T = TypeVar("T")
 

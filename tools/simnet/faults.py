@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import trio
 
 from shardkv.tools.common.cuts import CUTS, Cut, Hosts
-from shardkv.tools.simnet.moments import AFTER_A_SEND
+from shardkv.tools.simnet.files.moments import AFTER_A_SEND
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host

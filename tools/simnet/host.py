@@ -17,20 +17,20 @@ from weakref import WeakKeyDictionary
 import trio
 from outcome import Outcome, acapture
 
-from shardkv.tools.simnet import tasks
-from shardkv.tools.simnet.current import HOST, NotSimulated, playing, refuse
-from shardkv.tools.simnet.disk import SWEPT_VERSIONS, VERSIONS
-from shardkv.tools.simnet.doubts import Doubts
-from shardkv.tools.simnet.files import Folder
-from shardkv.tools.simnet.handles import Handles
-from shardkv.tools.simnet.moments import Moments
-from shardkv.tools.simnet.tcp import End, Listener, Options
-from shardkv.tools.simnet.udp import UdpPort
-from shardkv.tools.simnet.waiting import ANYWHERE, fail
+from shardkv.tools.simnet.base import tasks
+from shardkv.tools.simnet.base.current import HOST, NotSimulated, playing, refuse
+from shardkv.tools.simnet.base.doubts import Doubts
+from shardkv.tools.simnet.disk.model import SWEPT_VERSIONS, VERSIONS
+from shardkv.tools.simnet.files.folder import Folder
+from shardkv.tools.simnet.files.handles import Handles
+from shardkv.tools.simnet.files.moments import Moments
+from shardkv.tools.simnet.net.tcp import End, Listener, Options
+from shardkv.tools.simnet.net.udp import UdpPort
+from shardkv.tools.simnet.net.waiting import ANYWHERE, fail
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.asyncio_process import Process
-    from shardkv.tools.simnet.clocks import Speed
+    from shardkv.tools.simnet.asyncio.process import Process
+    from shardkv.tools.simnet.base.clocks import Speed
     from shardkv.tools.simnet.network import Address
     from shardkv.tools.simnet.world import World
 
@@ -415,7 +415,9 @@ class Host:
         speed, timeouts too: with 1.1, ten seconds last only nine."""
         now = self._world._clock.now
         if speed != 1.0 or self._speed is not None:
-            from shardkv.tools.simnet.clocks import set_speed  # it imports private names of Trio, which may be gone
+            from shardkv.tools.simnet.base.clocks import (
+                set_speed,  # it imports private names of Trio, which may be gone
+            )
 
             set_speed(self._world, self, speed)
         self._wall_offset_s = now + ahead_s - self._monotonic_s()

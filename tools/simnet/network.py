@@ -12,8 +12,8 @@ from random import Random
 from typing import TYPE_CHECKING, Literal
 
 from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partitioned
-from shardkv.tools.simnet.seeds import Trace
-from shardkv.tools.simnet.virtual_time import VirtualClock
+from shardkv.tools.simnet.base.seeds import Trace
+from shardkv.tools.simnet.base.virtual_time import VirtualClock
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host

@@ -15,11 +15,11 @@ from typing import Any
 
 import trio
 
-from shardkv.tools.simnet.current import NotSimulated, playing
+from shardkv.tools.simnet.base.current import NotSimulated, playing
+from shardkv.tools.simnet.base.module_state import ModuleState
 from shardkv.tools.simnet.host import Host, HostCrashed
-from shardkv.tools.simnet.module_state import ModuleState
-from shardkv.tools.simnet.play import Play
-from shardkv.tools.simnet.sweep import RUNS, Ending, Sweep
+from shardkv.tools.simnet.sweeps.play import Play
+from shardkv.tools.simnet.sweeps.sweep import RUNS, Ending, Sweep
 from shardkv.tools.simnet.world import World
 
 SHOWN = 3

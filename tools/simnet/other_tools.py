@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn
 
-from shardkv.tools.simnet.current import refuse
-from shardkv.tools.simnet.databases import optional
-from shardkv.tools.simnet.redirects import Redirect
+from shardkv.tools.simnet.base.current import refuse
+from shardkv.tools.simnet.base.redirects import Redirect
+from shardkv.tools.simnet.files.databases import optional
 
 
 def _patcher() -> Any:

@@ -22,32 +22,26 @@ import trio
 
 from shardkv.tools.common.fault_names import kinds_in
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.simnet import (
-    asyncio_standins,
-    databases,
-    hangs,
-    late_imports,
-    other_tools,
-    standins,
-    statements,
-    tasks,
-)
-from shardkv.tools.simnet import name_calls as name_calls
-from shardkv.tools.simnet import polling as polling
-from shardkv.tools.simnet.current import HOST, playing
+from shardkv.tools.simnet import other_tools
+from shardkv.tools.simnet.asyncio import standins as asyncio_standins
+from shardkv.tools.simnet.base import hangs, late_imports, standins, tasks
+from shardkv.tools.simnet.base.current import HOST, playing
+from shardkv.tools.simnet.base.seeds import Trace, sub_rng
+from shardkv.tools.simnet.base.time_calls import dates_in_place
+from shardkv.tools.simnet.base.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.simnet.faults import FAULTS, USUAL, Fault, Plan, draw, draw_overlapping, inject
-from shardkv.tools.simnet.file_calls import enter
+from shardkv.tools.simnet.files import databases, statements
+from shardkv.tools.simnet.files import name_calls as name_calls
+from shardkv.tools.simnet.files.file_calls import enter
 from shardkv.tools.simnet.host import Host
-from shardkv.tools.simnet.names import Names
+from shardkv.tools.simnet.net import polling as polling
+from shardkv.tools.simnet.net.names import Names
+from shardkv.tools.simnet.net.sockets import Socket
 from shardkv.tools.simnet.network import LinkConditions, Network
 from shardkv.tools.simnet.report import PACKETS, Packet, picture
-from shardkv.tools.simnet.seeds import Trace, sub_rng
-from shardkv.tools.simnet.sockets import Socket
-from shardkv.tools.simnet.time_calls import dates_in_place
-from shardkv.tools.simnet.virtual_time import VirtualClock, run_virtual
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.play import Play
+    from shardkv.tools.simnet.sweeps.play import Play
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Host)
@@ -199,7 +193,7 @@ class World:
             raise ValueError(f'backend must be "trio" or "asyncio", not {backend!r}')
         host = self._new_host(name, addresses, Host)
         if backend == "asyncio":
-            from shardkv.tools.simnet.asyncio_process import Process  # it checks private names of asyncio
+            from shardkv.tools.simnet.asyncio.process import Process  # it checks private names of asyncio
 
             host._new_process = Process
         self._made.append(name)

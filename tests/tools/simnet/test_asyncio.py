@@ -25,8 +25,8 @@ import sniffio
 import trio
 
 from shardkv.testing import HostCrashed, NotSimulated, World
-from shardkv.tools.simnet import asyncio_internals
-from shardkv.tools.simnet.tasks import Unending
+from shardkv.tools.simnet.asyncio import internals as asyncio_internals
+from shardkv.tools.simnet.base.tasks import Unending
 from tests.support.inner_pytest import swept
 
 virtual_sleep = vars(time)["sleep"]  # only called in a world, where it takes no real time
@@ -146,7 +146,7 @@ def test_time_passes_while_a_task_polls_but_not_forever(monkeypatch):
             await asyncio.sleep(0)
         return task.result()
 
-    monkeypatch.setattr("shardkv.tools.simnet.asyncio_process.MOST_SPINS", 2000)
+    monkeypatch.setattr("shardkv.tools.simnet.asyncio.process.MOST_SPINS", 2000)
     assert run(polls, asyncio.to_thread(str, 1)) == "1"
     with pytest.raises(AssertionError, match=r"(?s)loop of app never waits.*polls \(.*test_asyncio.py"):
         run(polls, forever())

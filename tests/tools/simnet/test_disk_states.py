@@ -190,7 +190,7 @@ def test_a_sample_begins_with_all_lost_all_kept_and_single_names() -> None:
     assert set(singles) == {one for name in names for one in (frozenset(name), names - {name})}
 
 
-@pytest.mark.parametrize("limit", ["host.SWEPT_VERSIONS", "disk.REPLACED_PAGES", "disk_states.TORN_PAGES"])
+@pytest.mark.parametrize("limit", ["host.SWEPT_VERSIONS", "disk.model.REPLACED_PAGES", "disk.states.TORN_PAGES"])
 def test_a_limit_of_the_model_is_named(limit, monkeypatch) -> None:
     def program():
         for name in "abc":

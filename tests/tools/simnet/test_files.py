@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.tools.simnet import NotSimulated, World
-from shardkv.tools.simnet.disk import File
+from shardkv.tools.simnet.disk.model import File
 from tests.support.hosts import after_crash, contents, everything, sync_folder
 
 

@@ -17,7 +17,8 @@ from random import Random
 import pytest
 import trio
 
-from shardkv.tools.simnet import World, tcp
+from shardkv.tools.simnet import World
+from shardkv.tools.simnet.net import tcp
 
 EVENTS = select.POLLIN | select.POLLOUT | select.POLLRDHUP
 OPTIONS = (

@@ -15,8 +15,8 @@ import trio
 
 from shardkv.testing import HostCrashed, World
 from shardkv.tools.pytest_plugin.options import crash_points
-from shardkv.tools.simnet.disk import LOSSES
-from shardkv.tools.simnet.play import Play
+from shardkv.tools.simnet.disk.model import LOSSES
+from shardkv.tools.simnet.sweeps.play import Play
 from tests.support.inner_pytest import played, run_pytest, suite, swept
 
 

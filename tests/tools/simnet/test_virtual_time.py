@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.tools.simnet.virtual_time import VirtualClock, run_virtual
+from shardkv.tools.simnet.base.virtual_time import VirtualClock, run_virtual
 
 
 def test_events_and_tasks_take_their_turns_in_the_order_of_their_times() -> None:

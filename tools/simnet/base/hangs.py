@@ -1,0 +1,108 @@
+"""Where each task waits, for the report of a test that does not end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from types import FrameType, SimpleNamespace
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import trio
+from trio.lowlevel import Task
+
+from shardkv.tools.simnet.base.current import HOST
+from shardkv.tools.simnet.base.own_code import SIMULATOR
+from shardkv.tools.simnet.base.tasks import tree
+
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.host import Host
+
+PLUMBING = ("trio", "asyncio", "outcome", "contextlib", SIMULATOR, "shardkv.tools.pytest_plugin")
+"""Their lines tell nobody what a program does."""
+HEADING = "what the tasks were waiting for:"
+
+Frames = list[tuple[FrameType, int]]
+
+
+def too_late(limit_s: float, places: list[str]) -> AssertionError:
+    """The error of a test that has not ended in time. `places` come from `waiting`."""
+    lines = [f"the test did not end within {limit_s:g} virtual seconds", HEADING, *(f"  {place}" for place in places)]
+    return AssertionError("\n".join(lines))
+
+
+def never_waits(host: Host) -> AssertionError:
+    """The error for an asyncio loop that always has something to do."""
+    assert host._root is not None
+    text = f"the event loop of {host.name} never waits: one of its tasks spins, as with `asyncio.sleep(0)`"
+    return AssertionError("\n  ".join([text, *waiting(host._root)]))
+
+
+def waiting(root: Task) -> list[str]:
+    """A line for this task and each below it: its host, the line of its program, and what it has called there. Equal lines
+    are counted, and so are the tasks that shardkv's peers and clients have started."""
+    counts = Counter(_places(root, ours=False))
+    ours = counts.pop("", 0)
+    counts = counts or Counter([place(root)])
+    lines = [line if count == 1 else f"{line} ({count} tasks)" for line, count in counts.items()]
+    return [*lines, f"tasks of shardkv itself: {ours}"] if ours else lines
+
+
+def _places(task: Task, *, ours: bool) -> Iterator[str]:
+    """An empty text for each task of shardkv's."""
+    frames = _frames(task)
+    if any(_is_program(frame) for frame, _ in frames):
+        ours = False
+        yield place(task)
+    elif ours or any(_is_in(frame, ("shardkv",)) and not _is_in(frame, PLUMBING) for frame, _ in frames):
+        ours = True
+        yield ""
+    elif frames and not (_is_in(frames[0][0], (SIMULATOR,)) and all(_is_in(frame, PLUMBING) for frame, _ in frames)):
+        yield place(task)
+    if (host := task.context.get(HOST)) is not None and task is host._root and host._process is not None:
+        for each in host._process.loop.tasks():
+            like: Any = SimpleNamespace(coro=each.get_coro(), context=task.context, name="a task", child_nurseries=())
+            yield from _places(like, ours=False)
+    for nursery in task.child_nurseries:
+        for child in sorted(nursery.child_tasks, key=lambda child: child._counter):
+            yield from _places(child, ours=ours)
+
+
+def place(task: Task) -> str:
+    """Where a task is: its host, and the innermost line of the program, or else of a library."""
+    frames, host = _frames(task), task.context.get(HOST)
+    who = "" if host is None else f"{host.name} (paused): " if host.paused else f"{host.name}: "
+    if not frames:
+        return f"{who}{task.name}"
+    own = [number for number, (frame, _) in enumerate(frames) if _is_program(frame)]
+    at = (own or [number for number, (frame, _) in enumerate(frames) if not _is_in(frame, PLUMBING)] or [0])[-1]
+    (frame, line), called = frames[at], [frame.f_code.co_qualname for frame, _ in frames[at + 1 : at + 2]]
+    what = "".join(", for its tasks" if name == "NurseryManager.__aexit__" else f", in {name}" for name in called)
+    return f"{who}{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line}){what}"
+
+
+def _frames(task: Task) -> Frames:
+    """From the outermost to the innermost."""
+    coro: Any = getattr(task.coro, "coro", task.coro)  # a task of a paused host has a wrapper
+    if getattr(coro, "cr_running", False):
+        return []  # asking a running coroutine what it awaits can crash Python 3.11
+    holder: Any = SimpleNamespace(coro=coro)
+    return list(Task.iter_await_frames(holder))
+
+
+def _is_in(frame: FrameType, packages: tuple[str, ...]) -> bool:
+    return f"{frame.f_globals.get('__name__')}.".startswith(tuple(f"{package}." for package in packages))
+
+
+def _is_program(frame: FrameType) -> bool:
+    return not _is_in(frame, (*PLUMBING, "shardkv")) and "site-packages" not in frame.f_code.co_filename
+
+
+def interrupt(root: Task, error: BaseException) -> None:
+    """Raise an error in the tasks that still wait although they were cancelled, because they are shielded."""
+
+    def raise_it() -> NoReturn:
+        raise error
+
+    for task in list(tree(root)):
+        if task is not trio.lowlevel.current_task() and task._abort_func is not None:
+            task._attempt_abort(raise_it)

@@ -1,0 +1,123 @@
+"""Whose file a call is about: that of a host's folder, or one outside of all of them, which no crash touches."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+from contextlib import suppress
+from types import BuiltinFunctionType, FrameType
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from shardkv.tools.simnet.base.own_code import SIMULATOR
+from shardkv.tools.simnet.base.redirects import copy_of
+
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.files.folder import Folder
+    from shardkv.tools.simnet.host import Host
+
+DELETED = " (deleted)"
+SYSTEM = ("/dev/", "/proc/", "/sys/")
+PYTHONS = tuple(f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
+
+
+def real(function: Any) -> Any:
+    """The same built-in function, as it is outside of a world."""
+    return copy_of(function) if isinstance(function, BuiltinFunctionType) else function
+
+
+_open, _close, _readlink = real(os.open), real(os.close), real(os.readlink)
+
+
+class Place(NamedTuple):
+    """`path` is relative to the folder. Without a folder it is absolute."""
+
+    folder: Folder | None
+    path: str
+
+
+def _path_of(fd: int) -> str:
+    return str(_readlink(f"/proc/self/fd/{fd}"))
+
+
+def _whole(path: Any, folder_fd: int | None) -> str:
+    """The path without symbolic links, but for its last part. Empty if the call is going to fail."""
+    with suppress(OSError, TypeError, ValueError):
+        if isinstance(path, int):
+            return _path_of(path)
+        text = os.fsdecode(path)
+        above, slash, name = (text.rstrip("/") or text).rpartition("/")
+        if name in (".", ".."):
+            above, slash, name = text, "/", ""
+        if not slash and folder_fd is None:
+            return f"{os.getcwd()}/{name}"  # noqa: PTH109  # ten times as fast
+        fd = _open(above or slash or ".", os.O_PATH | os.O_DIRECTORY, dir_fd=folder_fd)
+        try:
+            return f"{_path_of(fd).rstrip('/')}/{name}".rstrip("/")
+        finally:
+            _close(fd)
+    return ""
+
+
+def place_of(host: Host, path: Any, folder_fd: int | None = None) -> Place:
+    """Where a file is, or would be. `path` may be a descriptor."""
+    whole, world = _whole(path, folder_fd), host._world
+    name, _, inside = whole.removeprefix(f"{world._folder}/").partition("/")
+    owner = world.net.hosts.get(name)
+    return Place(None, whole) if owner is None or owner._disk is None else Place(owner._disk, inside)
+
+
+def _outside(host: Host, place: Place) -> str | None:
+    """The whole path, if it is data that a program keeps outside of its host's folder."""
+    if host._disk is None or place.folder is host._disk:
+        return None
+    path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
+    if any(f"{path}/".startswith(f"{scratch}/") for scratch in host._handles.scratch):
+        return None
+    is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM))
+    return path if is_data and not path.endswith(DELETED) and "/__pycache__" not in path else None
+
+
+def note_scratch(host: Host, place: Place) -> None:
+    """A program has made this. In a sweep, what `tempfile` makes outside of the folder is scratch: a crash removes it."""
+    if host._world._sweep is None or not host._world.strict or place.folder is not None or not _outside(host, place):
+        return
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and str(frame.f_globals.get("__package__")).startswith(SIMULATOR):
+        frame = frame.f_back
+    if frame is not None and frame.f_globals is vars(tempfile):
+        host._handles.scratch[place.path] = os.lstat(place.path)
+
+
+def note_written(host: Host, place: Place) -> None:
+    """A program has made or changed this."""
+    if (path := _outside(host, place)) is not None:
+        _note_shared(host, path)
+        host._doubts.written[path] = host._doubts.not_told[path] = None
+    elif host._disk is None and (play := host._world._sweep) is not None:
+        play.relative_paths.of_the_test.add(place.path)
+
+
+def note_removed(host: Host, place: Place) -> None:
+    """A program has removed this. Nothing is left to tell of a temporary file."""
+    if host._handles.scratch.pop(place.path, None) is None and (path := _outside(host, place)) is not None:
+        if path in host._doubts.written:
+            del host._doubts.written[path]
+            host._doubts.not_told.pop(path, None)
+        else:
+            note_written(host, place)
+
+
+def note_read(host: Host, place: Place) -> None:
+    """A program has opened this to read it."""
+    if place.folder is host._disk:
+        host._moments.uses_files = True
+    elif (path := _outside(host, place)) is not None and not path.startswith(PYTHONS) and not path.endswith(".py"):
+        _note_shared(host, path)
+        host._doubts.read[path] = None
+
+
+def _note_shared(host: Host, path: str) -> None:
+    for other in host._world.net.hosts.values():
+        if other is not host and path in other._doubts.written:
+            host._doubts.shared.setdefault(path, other.name)

@@ -1,0 +1,491 @@
+"""TCP between simulated hosts: what the kernels of both sides do, as far as programs can notice it.
+
+A connection is two `End`s. What one side writes travels as one packet per write, or two (`LinkConditions.split`), in
+order. Where a packet is lost or a link is cut, the data waits here and is sent again after 0.2 s, 0.4 s and so on, as
+Linux does; after `GIVE_UP_S`, or `TCP_USER_TIMEOUT`, the sender's side ends with a time-out and the other side knows
+nothing. A program that does not read stops the one that writes: `window` is the most that a connection holds in one
+direction. On a link with a bandwidth, a long write arrives piece by piece."""
+
+from __future__ import annotations
+
+import errno
+import select
+import socket
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING
+
+from shardkv.tools.simnet.net.waiting import Waitable, fail, would_block
+
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.host import Host
+    from shardkv.tools.simnet.network import Address
+
+BUFFER_BYTES = 128 << 10
+"""What each side keeps for a program that does not write or read yet, unless it sets SO_SNDBUF or SO_RCVBUF."""
+RESEND_S = (0.2, 120.0)
+"""The first and the longest pause before data is sent again. The pauses double."""
+GIVE_UP_S = 924.6
+"""How long Linux sends the same data again before the connection ends."""
+CONNECT_RETRY_S = 1.0
+"""The first pause before a connection attempt is repeated. The pauses double."""
+CONNECT_TRIES = 7
+"""After so many attempts, which take 127 s, connecting ends with a time-out."""
+TLS_BLOCK_BYTES = 16 << 10
+"""Encrypted data takes the link's time only in whole blocks of this size: the sizes of a TLS handshake's messages vary by
+chance that no seed controls, and the times must not."""
+PIECE_BYTES = 4 << 10
+"""On a link with a bandwidth, other data arrives in pieces of this size."""
+
+FIN, RESET = b"FIN", b"RESET"
+"""The end of the data, and the end of the connection, among the packets on their way; told from data by identity."""
+
+
+class Options(dict[tuple[int, int], int]):
+    """Socket options that were set, by level and name."""
+
+    def number(self, level: int, name: int, default: int) -> int:
+        """An option's value."""
+        return self.get((level, name)) or default
+
+    @property
+    def reset_on_close(self) -> bool:
+        """SO_LINGER with a time of 0."""
+        return self.get((socket.SOL_SOCKET, socket.SO_LINGER)) == 0
+
+    @property
+    def give_up_s(self) -> float:
+        """How long data may stay unacknowledged."""
+        return self.number(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(GIVE_UP_S * 1000)) / 1000
+
+
+class Listener(Waitable):
+    """A listening port. Connections wait in `queue` until the program accepts them."""
+
+    def __init__(self, backlog: int, options: Options) -> None:
+        super().__init__()
+        self.backlog = backlog
+        """As in Linux, one more than this may wait."""
+        self.options = options
+        self.queue: deque[End] = deque()
+
+    @property
+    def readable(self) -> bool:
+        """See `Waitable`."""
+        return bool(self.queue)
+
+    @property
+    def writable(self) -> bool:
+        """See `Waitable`."""
+        return False
+
+    def accept(self) -> End:
+        """The next connection."""
+        return self.queue.popleft() if self.queue else would_block()
+
+    def close(self) -> None:
+        """Connections that nobody accepted are reset."""
+        self.wake_for_close()
+        while self.queue:
+            self.queue.popleft().abort()
+
+
+class End(Waitable):
+    """One side of a connection.
+
+    Invariants: `unread` counts the bytes that this side wrote and the other program has not read. Packets in `_in_flight`
+    arrive in their order; each has one event with the current `_epoch`, unless `_stalled`.
+    """
+
+    def __init__(self, host: Host, local: Address, remote: Address, options: Options) -> None:
+        super().__init__()
+        self.host = host
+        self.net = host._net
+        self.local = local
+        self.remote = remote
+        self.label = f"{host.name}:{local[1]}"
+        self.options = options
+        self.peer: End | None = None
+        self.connected = False
+        self.error = 0
+        """An error number that the program has not been told yet."""
+        self.dead = False
+        """Reset or timed out: nothing more is sent or taken."""
+        self.gone = False
+        """Its host lost power: nobody there knows this connection any more."""
+        self.closed = False
+        self.write_ended = self.read_ended = False
+        """This side has sent its end of the data; it has got the other side's."""
+        self.swallowed = False
+        """Something on the way acknowledges what this side sends, and passes nothing on."""
+        self._reads_no_more = False
+        """The program has shut down reading. What arrives can still be read, but reading never waits."""
+        self.unread = 0
+        self._buffer: deque[bytes] = deque()
+        self._in_flight: deque[bytes] = deque()
+        self._due = 0.0
+        self._epoch = 0
+        self._stalled = False
+        self._silent_since: float | None = None
+        """Since when nothing that was sent has been acknowledged."""
+        self._pause_s = 0.0
+        self._read_meanwhile = 0
+        self._tls = False
+        self._heard_at = 0.0
+        self._probes = self._prober = 0
+        """How many questions whether it is still there are unanswered; the number of the latest timer for them."""
+        host._ends[self] = None
+
+    # --- connecting ------------------------------------------------------------------------------------------------
+
+    def dial(self, tries: int = 1) -> None:
+        """Send the first packet. `connected` or `error` tells how it ended; the task that waits to write is woken."""
+        if self.dead:
+            return
+        target = self.net._host_at(self.remote[0], self.host)
+        arrives = self.net._delay(self.host, target)
+        self.net._clock.later(arrives, partial(self._knock, target, tries, arrives))
+
+    def _knock(self, target: Host, tries: int, took: float) -> None:
+        """The first packet is there, if nothing was in its way. An answer that would be lost counts as a lost packet."""
+        net = self.net
+        if self.dead:
+            return
+        listener = target._listener_at(self.remote) if target.up else None
+        lost = not target.up or not net.reaches(self.host, target) or not net.reaches(target, self.host)
+        full = listener is not None and len(listener.queue) > listener.backlog
+        if lost or full or net._loses(self.host, target) or net._loses(target, self.host):
+            pause = CONNECT_RETRY_S * 2 ** (tries - 1) - took
+            again = partial(self.dial, tries + 1) if tries < CONNECT_TRIES else partial(self.fail, errno.ETIMEDOUT)
+            net._clock.later(max(pause, 0.0), again)
+            return
+        back = net._delay(target, self.host)
+        if listener is None:
+            net._trace.add("refused", net._clock.now, self.label, f"{target.name}:{self.remote[1]}")
+            net._clock.later(back, partial(self.fail, errno.ECONNREFUSED))
+            return
+        peer = End(target, self.remote, self.local, Options(listener.options))
+        peer.peer, self.peer = self, peer
+        peer.connected = True
+        peer._due = peer._heard_at = net._clock.now + back
+        net._trace.add("connect", net._clock.now, self.label, peer.label)
+        listener.queue.append(peer)
+        listener.wake_reader()
+        net._clock.later(back, self._answered)
+
+    def _answered(self) -> None:
+        if not self.dead:
+            self.connected = True
+            self._heard_at = self.net._clock.now
+            self.keep_alive()
+            self.wake_writer()
+
+    # --- what the program does -------------------------------------------------------------------------------------
+
+    @property
+    def readable(self) -> bool:
+        """See `Waitable`."""
+        return bool(self._buffer) or self.read_ended or self.dead or self._reads_no_more
+
+    @property
+    def over(self) -> bool:
+        """Whether the system has no connection any more. There may still be something to read."""
+        return self.dead or (self.write_ended and self.read_ended and not self._in_flight)
+
+    def events(self) -> int:
+        """See `Waitable`."""
+        at_end = self.dead or self.read_ended or self._reads_no_more
+        hung_up = self.dead or (at_end and self.write_ended)
+        found = select.POLLRDHUP * at_end | select.POLLHUP * hung_up | select.POLLERR * bool(self.error)
+        return super().events() | found
+
+    @property
+    def writable(self) -> bool:
+        """See `Waitable`. As in Linux, a third of the room has to be free."""
+        if self.dead or self.write_ended:
+            return True
+        return self.connected and 3 * (self.window - self.unread) >= self.window
+
+    @property
+    def window(self) -> int:
+        """How much may be on its way or unread at the other side."""
+        sending = self.options.number(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
+        receiving = BUFFER_BYTES
+        if self.peer is not None:
+            receiving = self.peer.options.number(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
+        return sending + receiving
+
+    def _raise_error(self) -> None:
+        if self.error:
+            code, self.error = self.error, 0
+            fail(code)
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        """Take as much as there is room for; how much that was."""
+        self._raise_error()
+        if self.dead or self.write_ended:
+            fail(errno.EPIPE)
+        if not self.connected:
+            would_block()
+        room = self.window - self.unread
+        if room <= 0:
+            would_block()
+        taken = bytes(data if len(data) <= room else data[:room])
+        if taken and not self.swallowed:
+            self.host._moments.sending()
+            self.unread += len(taken)
+            self.net._carried[self.host.name, self._other.host.name] += len(taken)
+            self._send_data(taken)
+            self.host._moments.sent()
+        return len(taken)
+
+    def _send_data(self, data: bytes) -> None:
+        if data[:2] == b"\x16\x03" and not self._tls:
+            self._tls = True
+        split = self.net._between(self.host, self._other.host).split
+        if split and self.net._rng.random() < split and len(data) > 1:
+            cut = 1 + int((len(data) - 1) * self.net._rng.random())
+            self._transmit(data[:cut])
+            data = data[cut:]
+        self._transmit(data)
+
+    def recv(self, most: int, *, peek: bool = False) -> bytes:
+        """What has arrived, `most` bytes at the most; nothing at the end."""
+        if not self._buffer:
+            if not self.read_ended:  # the end of the data comes before a later error
+                self._raise_error()
+            return b"" if self.readable else would_block()
+        if peek:
+            return b"".join(self._buffer)[:most]
+        parts: list[bytes] = []
+        left = most
+        while self._buffer and left:
+            part = self._buffer.popleft()
+            if len(part) > left:
+                self._buffer.appendleft(part[left:])
+                part = part[:left]
+            left -= len(part)
+            parts.append(part)
+        self._other.was_read(most - left)
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    def was_read(self, size: int) -> None:
+        """The other program has read so much of what this one wrote."""
+        if self._silent_since is not None:
+            self._read_meanwhile += size  # this side cannot know it yet
+            return
+        self.unread -= size
+        if self.has_writer and self.writable:
+            self.net._clock.later(self.net._delay(self._other.host, self.host), self._has_room)
+
+    def _has_room(self) -> None:
+        if self.writable:
+            self.wake_writer()
+
+    def shut_down_writing(self) -> None:
+        """Send the end of the data."""
+        if not self.write_ended and not self.dead:
+            self.write_ended = True
+            self._transmit(FIN)
+            self.wake_writer()
+
+    def shut_down_reading(self) -> None:
+        """Wait for nothing more."""
+        self._reads_no_more = True
+        self.wake_reader()
+
+    def close(self) -> None:
+        """As the kernel does it, also for a program that was killed: what was written still arrives, then comes the end of
+        the data. If the program has not read everything, the other side gets a reset instead."""
+        if self.closed:
+            return
+        self.closed = True
+        self.wake_for_close()
+        if not self.connected or self._buffer or self.options.reset_on_close:
+            self.abort()
+        elif not self.dead:
+            if not self.read_ended:
+                self.host._keep_port_busy(self.local[1])
+            self.shut_down_writing()
+        self._forget_if_over()
+
+    def abort(self) -> None:
+        """End the connection with a reset."""
+        if not self.dead:
+            self.dead = self.closed = True
+            if self.peer is not None:
+                self._transmit(RESET)
+        self._forget_if_over()
+
+    def vanish(self, *, sent_arrives: bool = False) -> None:
+        """The host lost power: the other side hears nothing more. With `sent_arrives`, the packets have left it already."""
+        self.gone = self.dead = self.closed = True
+        if not sent_arrives:
+            self._in_flight.clear()
+            self._epoch += 1
+
+    def fail(self, code: int) -> None:
+        """The connection is over, by no wish of the program. What has arrived can still be read."""
+        if not self.dead:
+            self.dead = True
+            self.error = code
+            self._in_flight.clear()
+            self._epoch += 1
+            self.wake_reader()
+            self.wake_writer()
+            self._forget_if_over()
+
+    def _forget_if_over(self) -> None:
+        if self.closed and (self.dead or (self.write_ended and self.read_ended)):
+            self.host._ends.pop(self, None)
+
+    # --- packets -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _other(self) -> End:
+        assert self.peer is not None, "a connection that has no other side yet"
+        return self.peer
+
+    def _transmit(self, packet: bytes) -> None:
+        if self.swallowed:
+            return
+        pieces, size = [packet], TLS_BLOCK_BYTES if self._tls else PIECE_BYTES
+        if len(packet) > size and self.net._between(self.host, self._other.host).bytes_per_s != float("inf"):
+            pieces = [packet[at : at + size] for at in range(0, len(packet), size)]
+        for piece in pieces:
+            self._in_flight.append(piece)
+            if not self._stalled:
+                self._fly(piece)
+
+    def _fly(self, packet: bytes) -> None:
+        net, target = self.net, self._other.host
+        size = len(packet) // TLS_BLOCK_BYTES * TLS_BLOCK_BYTES if self._tls else len(packet)
+        now = net._clock.now
+        self._due = max(self._due, now + net._delay(self.host, target, size))
+        lost = net._loses(self.host, target)
+        net._clock.later(self._due - now, partial(self._arrive, self._epoch, lost))
+
+    def _arrive(self, epoch: int, lost: bool) -> None:
+        """The next packet reaches the other host, if nothing is in its way."""
+        if epoch != self._epoch or not self._in_flight:
+            return
+        net, peer = self.net, self._other
+        if lost or not peer.host.up or not net.reaches(self.host, peer.host):
+            if self._in_flight[0] is RESET:  # is sent once
+                self._in_flight.clear()
+            else:
+                self._stalled = True
+                self._epoch += 1
+                self._wait_for_answer()
+            return
+        packet = self._in_flight.popleft()
+        if peer.gone or (peer.dead and packet is not RESET):
+            peer.answer_with_reset()
+            return
+        size = b"" if self._tls or packet is FIN or packet is RESET else b"%d" % len(packet)
+        kind = "end" if packet is FIN else "reset" if packet is RESET else "data"
+        net._trace.add(kind, net._clock.now, self.label, peer.label, size)
+        peer.take(packet)
+        if not net.reaches(peer.host, self.host):
+            self._wait_for_answer()
+        else:
+            self._heard_at = net._clock.now
+
+    def take(self, packet: bytes) -> None:
+        """A packet of the other side has arrived."""
+        self._heard_at = self.net._clock.now
+        if packet is RESET:
+            self._was_reset()
+        elif packet is FIN:
+            self.read_ended = True
+            self.wake_reader()
+            self._forget_if_over()
+        elif self.closed:
+            self.dead = True
+            self.answer_with_reset()
+            self._forget_if_over()
+        elif self.write_ended and self._reads_no_more:
+            self.fail(errno.ECONNRESET)
+            self.answer_with_reset()
+        else:
+            self._buffer.append(packet)
+            self.wake_reader()
+
+    def _was_reset(self) -> None:
+        if self.over:
+            self.fail(0)
+        else:
+            self.fail(errno.EPIPE if self.read_ended and not self.write_ended else errno.ECONNRESET)
+
+    def answer_with_reset(self) -> None:
+        """Tell the other side that nobody here has this connection."""
+        other = self._other
+
+        def arrives() -> None:
+            if self.net.reaches(self.host, other.host) and not self.swallowed:
+                self.net._trace.add("reset", self.net._clock.now, self.label, other.label)
+                other._was_reset()
+
+        self.net._clock.later(self.net._delay(self.host, other.host), arrives)
+
+    # --- what is not answered ----------------------------------------------------------------------------------------
+
+    def _wait_for_answer(self) -> None:
+        if self._silent_since is None:
+            self._silent_since = self.net._clock.now
+            self._pause_s = RESEND_S[0]
+            self.net._clock.later(min(self._pause_s, self.options.give_up_s), self._send_again)
+
+    def _send_again(self) -> None:
+        if self.dead or self._silent_since is None:
+            return
+        net, peer = self.net, self._other
+        silent_s = net._clock.now - self._silent_since
+        passes = peer.host.up and net.reaches(self.host, peer.host) and net.reaches(peer.host, self.host)
+        if not passes or net._loses(self.host, peer.host):
+            if silent_s >= self.options.give_up_s - 1e-6:
+                self.fail(errno.ETIMEDOUT)
+                return
+            self._pause_s = min(2 * self._pause_s, RESEND_S[1])
+            net._clock.later(min(self._pause_s, self.options.give_up_s - silent_s), self._send_again)
+            return
+        self._silent_since = None
+        size, self._read_meanwhile = self._read_meanwhile, 0
+        self.was_read(size)
+        if self._stalled:
+            self._stalled = False
+            for packet in self._in_flight:
+                self._fly(packet)
+
+    def keep_alive(self) -> None:
+        """Ask an idle other side whether it is still there, if the program has set SO_KEEPALIVE."""
+        self._prober += 1
+        if self.connected and self.options.get((socket.SOL_SOCKET, socket.SO_KEEPALIVE)):
+            self._probes = 0
+            self._probe(self._prober)
+
+    def _probe(self, prober: int) -> None:
+        if prober != self._prober or self.dead or self.closed:
+            return
+        net, peer, options = self.net, self._other, self.options
+        idle_s = options.number(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 7200)
+        quiet_s = net._clock.now - self._heard_at
+        if quiet_s < idle_s - 1e-6:
+            self._probes = 0
+            net._clock.later(idle_s - quiet_s, partial(self._probe, prober))
+            return
+        if peer.host.up and net.reaches(self.host, peer.host) and net.reaches(peer.host, self.host):
+            if peer.gone:
+                peer.answer_with_reset()
+                return
+            self._heard_at = net._clock.now
+            self._probe(prober)
+            return
+        limit_ms = options.get((socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 0)
+        too_many = self._probes >= options.number(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 9)
+        if (self._probes and quiet_s * 1000 >= limit_ms) if limit_ms else too_many:
+            self.fail(errno.ETIMEDOUT)
+            return
+        self._probes += 1
+        pause_s = options.number(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 75)
+        net._clock.later(pause_s, partial(self._probe, prober))

@@ -1,0 +1,1 @@
+"""Sweeps: a crash at each point."""

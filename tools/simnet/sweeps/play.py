@@ -1,0 +1,244 @@
+"""One run of a test in a sweep: it counts the crash points, cuts the power at the chosen ones, and keeps what happened.
+
+A point is a moment of `moments`. The same seed leads there again, so it needs no name but its number. `Play` checks that it
+is the same way. The recovery from a crash has points of its own, which are numbered anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import trio
+
+from shardkv.tools.simnet.base.current import HOST
+from shardkv.tools.simnet.disk.call_log import CallLog
+from shardkv.tools.simnet.disk.model import LOSSES
+from shardkv.tools.simnet.disk.states import DiskState, DiskStates
+from shardkv.tools.simnet.files.moments import AFTER_A_RUN, AFTER_A_SEND
+from shardkv.tools.simnet.files.wrong_folder import RelativePaths
+
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.files.folder import Folder
+    from shardkv.tools.simnet.host import Host
+    from shardkv.tools.simnet.world import World
+
+OTHER_CUTS = "all combinations with the test's own power cuts"
+ONE_SIDED = "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
+MOST_COPIES = 3
+
+
+class Point(NamedTuple):
+    """Where a program is, and all that tells how the world has come there."""
+
+    host: str
+    where: str
+    time_s: float
+    trace: str
+
+    def __str__(self) -> str:
+        return f"{self.host}{self.where}, after {self.time_s:.6f} s, trace {self.trace[:8]}"
+
+
+class Cut(NamedTuple):
+    """A power cut at the point with this number, from 1. `loss` is one of `LOSSES`, or a name that `DiskStates` gives."""
+
+    number: int
+    loss: str
+    known: tuple[int, DiskState] | None = None
+    """The shape of the disk there and the state of that name, if an earlier run has found them."""
+
+    def __str__(self) -> str:
+        return f"{self.number}:{self.loss}"
+
+
+class Crash(NamedTuple):
+    """A power cut, for the report."""
+
+    title: str
+    calls: list[str]
+    lost_calls: int
+    result: list[str]
+    copy: Path | None
+
+
+class Play(trio.abc.Instrument):
+    """A second one of its `cuts` is in the recovery from the first.
+
+    `hosts` are those whose points count; if empty, all that the test makes. For each cut, `expected` has the points that an
+    earlier run has found there.
+    """
+
+    def __init__(
+        self, hosts: Sequence[str], cuts: Sequence[Cut] = (), expected: Sequence[Sequence[Point]] = ()
+    ) -> None:
+        self.hosts, self.cuts, self.expected = hosts, cuts, expected
+        self.copies = False
+        """Copy the host's folder after each power cut, to a place beside it."""
+        self.alone = False
+        """No sweep follows. So the seed decides what the test's own power cuts leave."""
+        self.owns_last_cut = False
+        """The test makes the point after a program's last call itself."""
+        self._begin(0, [])
+
+    def __str__(self) -> str:
+        return ",".join(map(str, self.cuts))
+
+    def _begin(self, seed: int, made: list[str]) -> None:
+        self.seed, self.made = seed, made
+        self.found: list[Point] = []
+        """The points since the last cut. After a cut, only those of that host up to its first send."""
+        self.struck: list[Point] = []
+        self.states: DiskStates | None = None
+        """All that its last cut could have left, if that is the one that loses everything."""
+        self.crashes: list[Crash] = []
+        self.gaps: set[str] = set()
+        """What a sweep of this test does not try."""
+        self.paused = False
+        """There are no points for now."""
+        self.before_checks = 0
+        """How many points there were up to the test's own last power cut."""
+        self.loses_later = False
+        """After its last cut, another power cut has met unsynced changes."""
+        self.folder = ""
+        """Where the folders of the hosts were."""
+        self.relative_paths = RelativePaths()
+        self._due: Cut | None = None
+        self._difference = self._no_state = ""
+        self._recovered = False
+
+    def attach(self, world: World) -> None:
+        """Run in this world. It is strict: a crash that loses less than a real one would count as tried."""
+        self._begin(world.seed, world._made)
+        world._sweep, world.strict = self, True
+
+    def sweeps(self, host: Host) -> bool:
+        """Whether this host is one of those that the sweep crashes."""
+        return host.name in self.made and (not self.hosts or host.name in self.hosts)
+
+    def watches(self, host: Host) -> bool:
+        """Whether what this host does now has points."""
+        if self._difference or self._recovered or self.paused:
+            return False
+        return host.name == self.struck[0].host if self.struck else self.sweeps(host)
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        """See `trio.abc.Instrument`."""
+        if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
+            host._moments.after_a_turn(task)
+
+    def reach(self, host: Host, where: str) -> bool:
+        """A host that it watches is at a point. Returns whether it is to crash there."""
+        world, stage = host._world, len(self.struck)
+        self.found.append(point := Point(host.name, where, world.now(), world._trace.hexdigest()))
+        number = len(self.found)
+        if not where.startswith((" in fsync", " in fdatasync", " in sync", " after its file call")):
+            self._check_renames(host)
+        if stage < len(self.expected) and point != (first := self.expected[stage][number - 1]):
+            self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
+        elif stage < len(self.cuts) and number == self.cuts[stage].number:
+            self.struck.append(point)
+            self.found, self._due = [], self.cuts[stage]
+            world.note(f"the sweep is at {self._due}")
+            return True
+        elif stage and where.startswith(f" {AFTER_A_SEND}"):
+            self._recovered = True
+        return False
+
+    def _check_renames(self, host: Host) -> None:
+        """The program goes on, and may rely on its renames."""
+        if not self.cuts and host._disk is not None and host._disk.has_one_sided_rename:
+            self.gaps.add(ONE_SIDED)
+
+    def numbers(self) -> list[int]:
+        """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
+        last = {point.host: point for point in self.found}
+        return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
+
+    def lose_files(self, host: Host, disk: Folder) -> list[str]:
+        """A host that it sweeps has lost power, at a cut or by the test's own doing. Returns what has changed, for people."""
+        cut, self._due = self._due, None
+        state, where, log = None, host._moments.where, disk.log or CallLog()
+        loss = self._loss_of(host)
+        self._check_renames(host)
+        if cut is not None:
+            state, where, self.loses_later = self._state_of(cut, host, disk), self.struck[-1].where, False
+        elif not disk.is_synced():
+            self.loses_later = True
+            if self.cuts:
+                self.gaps.add(OTHER_CUTS)
+        if cut is None and not where:
+            self.before_checks = len(self.found)
+        rng = host._world.rng(
+            "disk", host._number, host._life, loss, *(cut.number for cut in self.cuts[: len(self.struck)])
+        )
+        result = disk.crash(rng, loss if loss in LOSSES or not loss else rng.choice(list(LOSSES)[2:]), state)
+        if cut is not None or result:
+            copy = None
+            if self.copies and (cut is not None or len(self.crashes) < MOST_COPIES):
+                disk.copy_to(copy := disk.path.with_name(f"{host.name}.crash-{len(self.crashes) + 1}"))
+            self.crashes.append(Crash(f"{host.name} crashes{where}", log.lines(), log.lost, result, copy))
+        return result
+
+    def _loss_of(self, host: Host) -> str:
+        """What a power cut leaves now. Empty if the seed decides."""
+        if not self.struck:  # the test's own power cut is a point, so other runs try its other states
+            return "" if host._moments.where or self.alone else "kept"
+        loss = self.cuts[len(self.struck) - 1].loss
+        return loss if loss == "lost" or host.name == self.struck[0].host else ""
+
+    def _state_of(self, cut: Cut, host: Host, disk: Folder) -> DiskState | None:
+        """None if the name of the loss says it all."""
+        rng = host._world.rng("states", cut.number)
+        if cut.loss in LOSSES:
+            self.states = DiskStates(disk.unsynced(), rng) if cut.loss == "lost" and cut is self.cuts[-1] else None
+            return None
+        unsynced = disk.unsynced()
+        if cut.known is not None:
+            if cut.known[0] == unsynced.shape():
+                return cut.known[1]
+            self.gaps.add("some states of files whose writes differ from run to run")
+        found = next((state for name, state in DiskStates(unsynced, rng) if name == cut.loss), None)
+        if found is None and cut.known is None:
+            self._no_state = f"Point {cut.number} has no {cut.loss}."
+        return found
+
+    def end(self, world: World) -> None:
+        """The test has ended."""
+        self.folder = str(world._folder)
+        last = {point.host: point.where for point in self.found}
+        for host in filter(self.watches, () if self.cuts else world.net.hosts.values()):
+            self._check_renames(host)
+            if host._disk is not None and not host._disk.is_synced() and last.get(host.name) != AFTER_A_RUN:
+                self.gaps.add(
+                    f"whether the last changes of {host.name} are durable (they are not synced when the test ends: "
+                    "add `host.crash()` before its checks)"
+                )
+
+    def missed(self) -> str:
+        """Why it has not crashed where it was to. Empty if it has."""
+        if (stage := len(self.struck)) == len(self.cuts):
+            return self._no_state
+        what = f"point {self.cuts[stage].number}{' of the recovery' if stage else ''}"
+        if not self.expected:
+            return f"There is no {what}: this run has {len(self.found)}."
+        how = self._difference or f"It has ended after {len(self.found)} points."
+        return (
+            f"The run for {what} differs from the first one before that point. {how}\n"
+            "Something outlives a run, or does not come from the seed: a variable of a module, a fixture with a wider "
+            "scope, a real file, an `id()`."
+        )
+
+    def size(self) -> tuple[int, ...]:
+        """Of two failures, the smaller one is easier to understand."""
+        return len(self.crashes), sum(crash.lost_calls for crash in self.crashes), *(cut.number for cut in self.cuts)
+
+    def explanation(self) -> Iterator[str]:
+        """Its power cuts, with the file calls before each."""
+        for crash in self.crashes:
+            yield f"{crash.title}. Its file calls until then:{'' if crash.calls else ' none'}"
+            yield from (f"  {line}" for line in crash.calls)
+            yield f"after the crash: {', '.join(crash.result) or 'all that was written is there'}"
+            if crash.copy is not None and crash.copy.exists():
+                yield f"a copy of that folder: {crash.copy}"
