@@ -17,6 +17,7 @@ from shardkv.compiled import libraries
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import PORTS_VARIABLE
+from shardkv.tools.pytest_plugin.sweep import SUMMARY
 from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
 from tests.no_skips import NoSkips
@@ -43,6 +44,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--damaged-files", type=int, default=240, help="how many damaged files are inspected")
     parser.addoption("--rewrite-scripts", action="store_true", help="write the golden scripts' output anew")
     parser.addoption("--no-skips", action="store_true", help="a test that is skipped fails")
+    parser.addoption("--cpu-times", help="a file for each test's own CPU seconds, its children's, and its real seconds")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -120,6 +122,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.xdist_group("process"))
             elif not any(map(item.get_closest_marker, ("slow", "system", "scenario", "long"))):
                 item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Many of our tests pass because a sweep finds a planted bug. The plugin's summary would list those as failed sweeps."""
+    if not report.failed:
+        vars(report).pop(SUMMARY, None)
 
 
 class FailuresAtOnce:

@@ -64,7 +64,7 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
         said = subprocess.run(words, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=True).stdout
         for selection, options in re.findall(r'-m pytest -m "(.*)"(.*)', said):
             assert re.fullmatch(
-                r" -n \d+ --dist \w+ --no-skips( --(timeout|max-worker-restart|durations) \d+| --basetemp \S+)*",
+                r" -n \d+ --dist \w+ --no-skips( --(timeout|max-worker-restart|durations) \d+| --(basetemp |cpu-times=)\S+)*",
                 options,
             )
             assert " --timeout " in options  # the step's own limit would find a hanging test far too late
@@ -99,6 +99,18 @@ def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
     assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 8)
 
 
+def test_each_step_has_its_cpu_time(tmp_path: Path) -> None:
+    with start(tmp_path) as ci:
+        said = ci.communicate()[0]
+    assert set(re.findall(r"\d s of CPU in +\d+ s: .*make (\S+)", said)) == STEPS
+
+
+def with_our_conftest(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "pytest", "-p", "shardkv", "-p", "tests.conftest", *options]
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
+
+
 def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('no_such_package')")
     (tmp_path / "test_functions.py").write_text(
@@ -107,12 +119,32 @@ def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
         "@pytest.mark.skipif(True, reason='no etcd')\ndef test_is_marked(): pass\n"
         "@pytest.mark.xfail\ndef test_is_known_to_fail(): assert False\n"
     )
-    words = ["-m", "pytest", "-p", "tests.conftest", "--no-skips", "--continue-on-collection-errors", "--durations=1"]
-    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    done = subprocess.run([sys.executable, *words], cwd=tmp_path, env=env, capture_output=True, text=True)
+    done = with_our_conftest(tmp_path, "--no-skips", "--continue-on-collection-errors")
     assert "1 failed, 1 xfailed, 2 errors" in done.stdout, done.stdout + done.stderr
     assert all(reason in done.stdout for reason in ("no_such_package", "no strace", "no etcd"))
-    assert re.search(r"slowest files =+\n[\d.]+s test_functions.py\n", done.stdout)
+
+
+SUMMED_UP = """
+import subprocess, sys, pytest
+
+def test_child():
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.2: pass"])
+
+@pytest.mark.sim_sweep
+@pytest.mark.parametrize("passes", [True, False])
+def test_sweep(passes):
+    assert passes
+"""
+
+
+@pytest.mark.slow
+def test_a_run_ends_with_cpu_times_and_only_the_sweeps_of_failed_tests(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(SUMMED_UP)
+    said = with_our_conftest(tmp_path, "-p", "xdist", "-n", "1", "--durations=1", "--cpu-times=new/times").stdout
+    assert re.findall(r"test_sweep\[(\w+)\]: no point was tried", said) == ["False"], said
+    (file_s,) = re.findall(r"CPU time by file.*\n([\d.]+)s test_it.py\n", said)
+    child, *others = (float(line.split("\t")[1]) for line in lines(tmp_path / "new/times"))
+    assert float(file_s) >= child > 0.15 and others == [0, 0]
 
 
 @pytest.mark.parametrize(("worker", "third"), [(0, 0), (2, 2), (4, 1)])  # 4 took the place of one that crashed
