@@ -28,6 +28,7 @@ from shardkv.raftlog import features
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, ALWAYS, WITH_A_COMMIT, GroupClock, Slack
+from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.integrity import NodeComparison
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.limits import NodeLimits
@@ -377,7 +378,7 @@ class Node:
             self._time_look_at = now + TIME_LOOK_S
             usable = not (state.needs_snapshot or state.no_space) and state.installing is None
             alarm = self.rsm.machine.alarm(self.rsm.overlay) if usable else None
-            may_be_early = getattr(self.rsm.machine, "_alarm_checks_time", False)
+            may_be_early = (hooks := hooks_of(self.rsm.machine)) is not None and hooks._alarm_checks_time
             if alarm is not None and may_be_early and self.is_leader() and self._group_clock.has_jumped():
                 # Peers that are down will take this correction for downtime. With an entry, they are behind.
                 self.submit(own(alarm.command), lambda _: None)

@@ -38,6 +38,7 @@ import trio
 
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Applied,
@@ -289,8 +290,8 @@ class Rsm:
         """Read state/ again after a snapshot was installed. Effects in memory and waiters below the snapshot are
         dropped."""
         self._settled().close()
-        if replaced := getattr(self.machine, "_state_replaced", None):
-            replaced()
+        if (hooks := hooks_of(self.machine)) is not None:
+            hooks._state_replaced()
         self.flushing = None
         self.background_due = True
         self._open()

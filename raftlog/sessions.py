@@ -49,7 +49,7 @@ not its session's last tick moves to the right place. So an ordinary operation w
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from operator import itemgetter
@@ -58,6 +58,7 @@ from struct import error as StructError
 from typing import NamedTuple
 
 from shardkv.raftlog import features
+from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine
 from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
@@ -242,8 +243,7 @@ class Sessions:
 
     def __init__(self, machine: StateMachine, txn: WriteTxn, *, sessions_max: int = SESSIONS_MAX) -> None:
         self._machine = machine
-        self._knows: Callable[[ReadTxn, bytes, int], bool] | None = getattr(machine, "_knows", None)
-        """Whether a level has a command. If not, it has no scope, as in the programs of that level."""
+        self._hooks = hooks_of(machine)
         self._txn = txn
         self._sessions_max = sessions_max
         self._counters: dict[bytes, Counters] = {}
@@ -262,7 +262,7 @@ class Sessions:
         machine, txn = self._machine, self._txn
         client, command = op.client, op.command
         scope = machine.scope(txn, command) if client else None
-        if scope is None or (at.level < LEVEL and self._knows and not self._knows(txn, command, at.level)):
+        if scope is None or (at.level < LEVEL and self._hooks and not self._hooks._knows(txn, command, at.level)):
             self.settle()  # the command may read or change what is in memory
             return machine.apply(txn, command, at, None)
         counted = self._counters.get(scope) or counters(txn, scope)

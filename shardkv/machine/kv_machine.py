@@ -58,6 +58,7 @@ from shardkv.protocol import (
 from shardkv.put_batches import decode_puts
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
+from shardkv.raftlog.hooks import Hooks
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import ShardStatus
@@ -134,7 +135,7 @@ class VersionedMachine:
 
     settles_late: bool = True
     _alarm_checks_time = True
-    """The command of `alarm` does nothing before its time, so a leader may propose it earlier."""
+    """See `Hooks`."""
 
     def __init__(self) -> None:
         self.tables: tuple[str, ...] = (SHARDS, versioned.ROWS, versioned.EXPIRY, *sessions.TABLES)
@@ -657,3 +658,6 @@ class KvMachine(VersionedMachine):
     def missing(self) -> ShardRecord:
         """Served, and empty."""
         return ShardRecord(State.SERVING)
+
+
+_HAS_THE_HOOKS: type[Hooks] = VersionedMachine  # mypy checks their names and types here
