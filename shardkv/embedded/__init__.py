@@ -1,13 +1,26 @@
 """The embedded store: `open` on Trio and asyncio, `open_sync` in scripts and threads.
 
-It has the calls of `connect` and `connect_sync`, and needs no port. It is a kvsrv that the client calls directly
-(`shardkv.embedded.kvsrv_direct`, or with `shared=True` `shardkv.embedded.kvsrv_shared`).
+It has the calls of `connect` and `connect_sync`, and needs no port. It is a kvsrv that the client calls directly.
 
-    connection    one for each client
-    server        one for each Trio loop that has clients
-    database      one for each process
-    folder        the files
-    forks         keeps `fork` apart from opening and closing
+    connection            one for each client
+    server                one for each Trio loop that has clients
+    database              one for each process
+    folder                the files
+    forks                 keeps `fork` apart from opening and closing
+    kvsrv_direct          the kvsrv of a store that one process has
+    kvsrv_shared          the same with `shared=True`
+    handoffs              writes that go straight to its writer thread
+    shared_lock_queues    lock queues that give way to other processes
+
+**The three write paths**:
+
+    path            used by                     begins in                  passes the loop   commits on
+    request         `open`, and as a fallback   `Connection.call`          yes               the writer thread, in batches
+    direct commit   `open_sync`                 `DirectKvServer.write`     no                the caller's thread, alone
+    handoff         `open_sync(shared=True)`    `SharedKvServer.hand_off`  no                the writer thread, in batches
+
+The last two are shortcuts for a single put, delete or transaction. They decline without any effect if, for example, an
+earlier request waits or the disk is short of space. The client then sends a request.
 
 **The guarantees**:
 
