@@ -3,9 +3,11 @@
 import json
 import re
 import tarfile
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import trio
 from click.testing import CliRunner
 
 from shardkv.ctrler.service import configuration
@@ -19,6 +21,7 @@ from shardkv.tools.inspect.read.directory import open_peer
 
 HERE = Path(__file__).parent
 FIRST = "b7a370e"
+CLOCK_SLACK_S = 600
 RELEASES = sorted(path.name.removeprefix("data-").removesuffix(".tar.xz") for path in HERE.glob("data-*.tar.xz"))
 
 
@@ -76,3 +79,22 @@ def on_disk(folder):
                 keys[key] = (value, version)
     assert found["next"] is None
     return keys, {"num": found["num"], "shards": owners}
+
+
+async def use(kv, wanted):
+    """Compare all keys with what is `expected`, and write some."""
+    with trio.fail_after(30):  # keys whose time came while nothing ran
+        while {key.hex() async for key, _, _ in kv.scan(prefix=b"ttl/")} & set(wanted["expiring"]):
+            await trio.sleep(0.1)
+    assert {key: (value, version) async for key, value, version in kv.scan()} == wanted["keys"]
+    for key, row in wanted["rows"].items():
+        assert tuple(await kv.get(key)) == wanted["keys"][key]
+        left, ttl = await kv.ttl(key), row.get("ttl")
+        assert left is None if ttl is None else ttl - (time.time() - row["written"]) - CLOCK_SLACK_S <= left <= ttl
+    for key, version in wanted["deleted"].items():
+        assert await kv.put(bytes.fromhex(key), b"later", 0) > (version if wanted["no_version_twice"] else 0)
+    version = wanted["keys"][b"often"][1]
+    later = await kv.put(b"often", b"later", version)
+    assert later > version + 1 if wanted.get("jumps") else later == version + 1
+    await kv.delete(b"often")
+    assert await kv.put(b"often", b"again", 0) > later

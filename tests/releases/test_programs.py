@@ -84,7 +84,7 @@ def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
 
 # --- the later releases ------------------------------------------------------------------------------------------------
 
-LATER = ("68f5d17", "d33f166", "5b3992d")
+LATER = ("68f5d17", "d33f166", "5b3992d", "d585126")
 PROJECTS = ("bank", "client", "counter", "disk", "invoices")
 SCRIPTS = ("chaos.py", "count_exactly.py", "count_runs.py", "notes.py")
 """The files of these projects that their tests do not run."""
@@ -114,7 +114,7 @@ def test_their_other_examples_are_still_those_of_the_docs(release: str) -> None:
     `list_log.py` may change: it reads the bytes on disk, which no release offers. The old Kubernetes example runs in
     tests/tools/cluster/test_kubernetes.py."""
     for path, text in files(release).items():
-        if "/kubernetes/" in path:
+        if "/kubernetes/" in path and release in ("d33f166", "5b3992d"):
             assert text == files("5b3992d")[path], path
         elif path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
             assert (ROOT / path).read_text(encoding="utf-8") == text, path

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -12,10 +11,7 @@ import trio
 import shardkv
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.write.export import restore_peer
-from tests.releases.stored import FIRST, RELEASES, call, expected, unpack
-
-CLOCK_SLACK_S = 600
-
+from tests.releases.stored import FIRST, RELEASES, call, expected, unpack, use
 
 WITHOUT_A_FLOOR = (FIRST, "68f5d17", "e46a157", "1c59ec7")
 WITH_A_BACKUP = [release for release in RELEASES if release not in (*WITHOUT_A_FLOOR, "0df18e5")]
@@ -32,24 +28,6 @@ def upgraded(top, name, monkeypatch):
     if top.name == FIRST:
         call("upgrade")
     return top / name
-
-
-async def use(kv, wanted):
-    with trio.fail_after(30):  # keys whose time came while nothing ran
-        while {key.hex() async for key, _, _ in kv.scan(prefix=b"ttl/")} & set(wanted["expiring"]):
-            await trio.sleep(0.1)
-    assert {key: (value, version) async for key, value, version in kv.scan()} == wanted["keys"]
-    for key, row in wanted["rows"].items():
-        assert tuple(await kv.get(key)) == wanted["keys"][key]
-        left, ttl = await kv.ttl(key), row.get("ttl")
-        assert left is None if ttl is None else ttl - (time.time() - row["written"]) - CLOCK_SLACK_S <= left <= ttl
-    for key, version in wanted["deleted"].items():
-        assert await kv.put(bytes.fromhex(key), b"later", 0) > (version if wanted["no_version_twice"] else 0)
-    version = wanted["keys"][b"often"][1]
-    later = await kv.put(b"often", b"later", version)
-    assert later > version + 1 if wanted.get("jumps") else later == version + 1
-    await kv.delete(b"often")
-    assert await kv.put(b"often", b"again", 0) > later
 
 
 async def rights(controllers, token):

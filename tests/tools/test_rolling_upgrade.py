@@ -16,11 +16,13 @@ from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
 from shardkv.tools.inspect.read.directory import open_log
 from shardkv.version import VERSION
-from tests.tools.installed import install_release
+from tests.releases.stored import call
+from tests.support.waiting import until
+from tests.tools.installed import install_release, made_once
 
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
-LEVELS = {"e46a157": 2, "1c59ec7": 3, "0df18e5": 4, "d33f166": 5, "5b3992d": 6}
+LEVELS = {"e46a157": 2, "1c59ec7": 3, "0df18e5": 4, "d33f166": 5, "5b3992d": 6, "d585126": 7}
 
 LOAD = """
 import select, sys, time, shardkv
@@ -75,9 +77,9 @@ class Program:
             self("peer", "start", name)
 
     @contextmanager
-    def load(self, name, counts):
+    def load(self, name, counts, program=LOAD):
         """Write meanwhile. A call that fails ends the writer, and the test."""
-        command = [self.python, "-P", "-c", LOAD, self.folder, name]
+        command = [self.python, "-P", "-c", program, self.folder, name]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as writer:
             try:
                 assert writer.stdout.readline() == "writing\n"
@@ -85,6 +87,12 @@ class Program:
                 counts[name] = int(writer.communicate("end\n", timeout=90)[0])
             finally:
                 writer.kill()
+
+
+@pytest.fixture
+def released(commit, tmp_path_factory):
+    """The Python of an environment that has this commit."""
+    return made_once(tmp_path_factory, commit, lambda folder: install_release(folder, commit)) / "bin/python"
 
 
 def healthy(status):
@@ -168,16 +176,21 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
 @pytest.mark.system
 @pytest.mark.process
 @pytest.mark.parametrize(("commit", "level"), LEVELS.items())
-def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, level):
-    """A release that has today's level needs no `upgrade`, and a peer can always go back to it. With the last release, a
-    shard also moves: to a group of the old version before the upgrade, and back after it."""
-    moves = level == max(LEVELS.values())
+def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released, commit, level):
+    """A release that has today's level needs no `upgrade`, and a peer can always go back to it. From 0.6.0 on, a
+    shard also moves: to a group of the old version before the upgrade, and back after it. From 0.7.0 on, it has
+    enough keys for a live copy."""
+    moves = level >= LEVELS["5b3992d"]
+    many = {b"many/%d" % number: b"v" for number in range(4400)} if level >= LEVELS["d585126"] else {}
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
-    old, new = Program(install_release(tmp_path / "old", commit), folder), Program(sys.executable, folder)
+    old, new = Program(released, folder), Program(sys.executable, folder)
     counts = {}
     with ExitStack() as running:
         running.callback(new, "down")
         old("up", "--detach", "--ctrl-peers", 1, "--groups", 1, "--shards", 2)
+        if many:
+            with shardkv.connect_sync(folder, deadline_s=60) as kv:
+                kv.put_many(many, check=True)
         with old.load("old", counts), new.load("new", counts):
             new.restart(*names[:3])
             status = new.until(healthy)
@@ -207,9 +220,33 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, l
                 new.until(healthy)
         for name, count in counts.items():
             assert old("get", f"{name}/count").split()[0] == str(count)
+        if many:
+            with shardkv.connect_sync(folder, deadline_s=60) as kv:
+                assert {key: value for key, value, _ in kv.scan(prefix="many/")} == many
+            assert all(" live: " in call("inspect", "log", folder / name) for name in ("server-2-0", "server-1-0"))
     assert all(authors(folder / name) == {(level, level >= 3), (LEVEL, True)} for name in names[1:3])
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
+
+
+@pytest.mark.system
+@pytest.mark.process
+@pytest.mark.parametrize("commit", ["d585126"])
+def test_processes_of_two_versions_share_a_store(tmp_path, released):
+    folder, counts, mine = tmp_path / "store", {}, []
+    program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
+    with ExitStack() as stack:
+        with Program(released, folder).load("old", counts, program):
+            kv = stack.enter_context(shardkv.open_sync(folder, shared=True, deadline_s=60))
+            before = kv.add("old/count", 0)
+
+            def both_have_written():
+                mine.append(kv.add("new/count", 1))
+                return kv.add("old/count", 0) > before + 10
+
+            until(both_have_written)
+        assert mine == list(range(1, len(mine) + 1))
+        assert all(kv.get(f"old/{number}").value == b"%d" % number for number in range(1, counts["old"] + 1))
 
 
 def an_old_peer_is_kept_out(old, new):
