@@ -8,26 +8,20 @@ from operator import itemgetter
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.config import NOBODY, ShardConfig
-from shardkv.ctrler.config_store import (
-    CLEANED,
-    Cleanup,
-    CleanupTask,
-    pack_cleanup,
-    unpack_cleanup,
-)
+from shardkv.ctrler.config_store import CLEANED, Cleanup, CleanupTask, pack_cleanup, unpack_cleanup
 from shardkv.ctrler.directory import GroupDirectory
-from shardkv.ctrler.moves import (
-    ShardGroup,
-    finish_cleanup,
-)
+from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.moves import has_lost_it
 from shardkv.ctrler.records import Records
-from shardkv.ctrler.repairs import (
-    Repairs,
-)
+from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.protocol import DeleteShard, Keep, Revoke, encode_command
+from shardkv.replies import decode_reply
 from shardkv.store.failpoints import remote_step
 
+DELETE = remote_step("move.delete", "the source deletes a shard")
 CLEAN = remote_step("config.cleaned", "what was moved away is deleted everywhere")
 DELETES_AT_ONCE = 16
 """How many shards are deleted at the same time."""
@@ -132,3 +126,17 @@ class Cleaner:
         if gid in (await self._records.read_state()).members:
             raise Refused(f"group {gid} is a member of the configuration: it must leave first")
         await self.change_tasks(lambda tasks: frozenset(one for one in tasks if one.gid != gid))
+
+
+async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float) -> bool:
+    """Tell a group to delete a shard, or to keep it. False if it refuses. Raises `Unavailable` if it does not answer
+    in time."""
+    command = Keep(task.shard, task.num) if task.keep else DeleteShard(task.shard, task.num)
+    DELETE.begin.reach()
+    body = await group.command(encode_command(command), deadline_s=deadline_s)
+    if (
+        decode_reply(body, 0).code is Code.INSTALLED
+    ):  # the group serves the shard, but the change was cancelled without its answer
+        body = await group.command(encode_command(Revoke(task.shard, task.num)), deadline_s=deadline_s)
+    DELETE.done.reach()
+    return decode_reply(body, 0).code in (Code.OK, Code.GONE, Code.STALE) or has_lost_it(decode_reply(body, 0))

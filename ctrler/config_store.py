@@ -46,14 +46,7 @@ from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.protocol import Method, Put, checked_identity, encode_command
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
-from shardkv.raftlog.machine import (
-    Applied,
-    NotLeader,
-    NotTaken,
-    OperationOutcome,
-    ReplicatedStateMachine,
-    Unknown,
-)
+from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, OperationOutcome, ReplicatedStateMachine, Unknown
 from shardkv.replies import OK_FIELDS, Versioned, decode_reply, number_of
 
 # --- the records -----------------------------------------------------------------------------------------------------

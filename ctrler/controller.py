@@ -53,30 +53,15 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory, GroupOf, server_names
-from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, held_shards, refuse_a_past, wait_for_groups
-from shardkv.ctrler.moves import (
-    ChangeOutdated,
-    ChangeOver,
-    Move,
-    Mover,
-    MoveStep,
-    ShardGroup,
-    SourceEmptied,
-    UnexpectedReply,
-    wait_until_served,
-)
+from shardkv.ctrler.fan_out import in_turns
+from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, refuse_a_past, wait_for_groups
+from shardkv.ctrler.groups import RetiredGroup, ShardGroup, held_shards
+from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, MoveStep, SourceEmptied, UnexpectedReply
+from shardkv.ctrler.moves import Mover, wait_until_served
 from shardkv.ctrler.records import ConfigState, Records
-from shardkv.ctrler.repairs import (
-    REBUILD,
-    REPAIRS,
-    Repairs,
-    RetiredGroup,
-    pack_repairs,
-    skip_versions,
-    unpack_repairs,
-)
+from shardkv.ctrler.repairs import REBUILD, REPAIRS, Repairs, pack_repairs, skip_versions, unpack_repairs
 from shardkv.ctrler.shard_sizes import ShardSizes
-from shardkv.ctrler.upgrade import admit_group, in_turns
+from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.raftlog.codec import CodecError
@@ -656,7 +641,7 @@ class Controller(Records):
 
 
 class _StoredChange:
-    """The running change in the store; see `shardkv.ctrler.moves.StoredChange`."""
+    """The running change in the store; see `shardkv.ctrler.move_types.StoredChange`."""
 
     def __init__(self, controller: Controller, state: ConfigState) -> None:
         assert state.running is not None, "no change runs"

@@ -12,23 +12,19 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.codes import Code
 from shardkv.config import MAX_SERVERS, ShardConfig
-from shardkv.ctrler.config_store import (
-    addresses_key,
-    pack_addresses,
-    unpack_group,
-)
-from shardkv.ctrler.identities import KnownGroup, NoIdentity, identities_of, shown_by_any
-from shardkv.ctrler.moves import (
+from shardkv.ctrler.config_store import addresses_key, pack_addresses, unpack_group
+from shardkv.ctrler.groups import (
     ANSWER_S,
+    GroupInEpoch,
+    KnownGroup,
+    NoIdentity,
+    RetiredGroup,
     ShardGroup,
     UnreachableGroup,
 )
+from shardkv.ctrler.identities import identities_of, shown_by_any
 from shardkv.ctrler.records import Records
-from shardkv.ctrler.repairs import (
-    GroupInEpoch,
-    Repairs,
-    RetiredGroup,
-)
+from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.places import peer_name, split_name
 from shardkv.protocol import Identify, checked_identity, encode_command

@@ -13,19 +13,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from functools import partial
 
 import trio
 
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import FORMAT, unpack_record
-from shardkv.ctrler.moves import ANSWER_S, MoveStep, ShardGroup, UnexpectedReply
-from shardkv.ctrler.upgrade import in_turns
+from shardkv.ctrler.fan_out import in_turns
+from shardkv.ctrler.groups import ANSWER_S, ShardGroup, held_shards
+from shardkv.ctrler.move_types import MoveStep, UnexpectedReply
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array, dumps, shown
-from shardkv.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
+from shardkv.replies import ShardStatus, statuses_of
 
 REBUILD_THEM = "these controllers are new, and a first configuration would hide its keys. Run `shardkv ctrl rebuild`"
 CATCH_UP_S = 2.0
@@ -78,15 +77,6 @@ def has_a_past(rows: Sequence[ShardStatus], given: Collection[int], num: int) ->
     They may all be there already: `up --from` installs them first."""
     held = _held(rows)
     return bool(held) and held != {(shard, "serving", num) for shard in given}
-
-
-async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) -> Reply:
-    """A group's reply to STATUS, without its absent shards if the peer can leave them out. Raises `Unavailable`."""
-    ask = partial(group.call, Method.STATUS, deadline_s=deadline_s, attempt_s=attempt_s)
-    reply = decode_reply(await ask([True]), OK_FIELDS[Method.STATUS])
-    if reply.code is Code.BAD_REQUEST:  # it runs an earlier release
-        reply = decode_reply(await ask([]), OK_FIELDS[Method.STATUS])
-    return reply
 
 
 async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:

@@ -34,19 +34,28 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.rest import Rest
 from shardkv.codes import Code
 from shardkv.config import NOBODY
-from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
+from shardkv.ctrler.config_store import Cancel, Change
 from shardkv.ctrler.copy_progress import CopyProgress, Phase, fits_a_page, page_bytes_of
 from shardkv.ctrler.freeze_limit import FROZEN_BYTES, FreezeLimit
+from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup
+from shardkv.ctrler.move_types import (
+    ChangeOutdated,
+    ChangeOver,
+    Move,
+    MoveStep,
+    SourceEmptied,
+    StoredChange,
+    UnexpectedReply,
+)
+from shardkv.ctrler.upgrade import upgrade_refusal
 from shardkv.errors import KvError, Unavailable
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import ANOTHER_GROUP
@@ -62,7 +71,6 @@ from shardkv.protocol import (
     LiveChunk,
     Method,
     Note,
-    Revoke,
     encode_command,
 )
 from shardkv.raftlog import features
@@ -103,12 +111,7 @@ STEPS = {
     "keep": remote_step("move.keep", "the source of a cancelled change serves a shard again"),
 }
 """The failpoints of each step."""
-DELETE = remote_step("move.delete", "the source deletes a shard")
 
-ANSWER_S = 1.0
-"""How long the first try waits for a group's answer. After this the controller checks the change, and tries again."""
-ANSWER_MAX_S = 8.0
-"""The time doubles with each try, up to this, so that a slow group can finish its work."""
 
 NOT_YET_S = 0.01
 """The pause after a peer replied that it has not applied the freeze yet."""
@@ -139,120 +142,9 @@ LOSS_S = 5.0
 # --- errors, groups, moves -------------------------------------------------------------------------------------------
 
 
-class ChangeOver(Exception):
-    """The change has ended, or a later one runs. Stop, and do nothing more."""
-
-
-class ChangeOutdated(Exception):
-    """The change was cancelled, or a group has new addresses. Read the store, and start again from there."""
-
-
-class UnexpectedReply(Exception):
-    """A group gave a reply that the protocol does not allow. The text names shard, step and group."""
-
-
-class SourceEmptied(UnexpectedReply):
-    """A group of a move runs on new disks, and has lost its shards. To wait for it is of no use."""
-
-    def __init__(self, text: str, gid: int) -> None:
-        super().__init__(text)
-        self.gid = gid
-
-
-class ShardGroup(Protocol):
-    """A client of one group. `shardkv.client.group_caller.GroupCaller` is one."""
-
-    gid: int
-    wrong_servers: dict[str, str]
-
-    @property
-    def addresses(self) -> tuple[str, ...]:
-        """Where its peers listen."""
-        ...
-
-    async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
-    ) -> list[Any]:
-        """See `GroupCaller.call`."""
-        ...
-
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """See `GroupCaller.command`."""
-        ...
-
-
-class UnreachableGroup:
-    """A group whose addresses are not known. It behaves like a silent one. A cluster that was restored from a backup
-    begins with such groups."""
-
-    addresses: tuple[str, ...] = ()
-
-    def __init__(self, gid: int) -> None:
-        self.gid = gid
-        self.wrong_servers: dict[str, str] = {}
-
-    async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
-    ) -> list[Any]:
-        """Wait until the deadline, then raise `Unavailable`."""
-        await trio.sleep(float("inf") if deadline_s is None else deadline_s)
-        raise Unavailable(f"the addresses of group {self.gid} are not known")
-
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """As `call`."""
-        return await self.call(Method.MOVE, [command], deadline_s=deadline_s)
-
-
-class Move(NamedTuple):
-    """A shard that moves, with its source and its target. None means nobody."""
-
-    shard: int
-    source: ShardGroup | None
-    target: ShardGroup | None
-
-
-@dataclass(slots=True)
-class MoveStep:
-    """The step that a shard is at: the group that must answer, since when (in seconds of the controller's clock), and
-    what is wrong, if anything."""
-
-    shard: int
-    step: str
-    gid: int
-    since: float
-    trouble: str = ""
-
-
-class StoredChange(Protocol):
-    """The running change in the store."""
-
-    async def check(self, group: ShardGroup) -> None:
-        """Call this if a group is silent or refuses. Raises `ChangeOver`, and `ChangeOutdated` if the change was
-        cancelled or the group has new addresses."""
-        ...
-
-    async def record_install(self, shard: int) -> None:
-        """Record that an INSTALL will be sent for the shard. Raises `ChangeOver`, and `ChangeOutdated` if the change
-        was cancelled."""
-        ...
-
-    async def target_is_silent(self, shard: int) -> None:
-        """A shard is frozen or partly copied, and its target has not answered for long. Cancels the change, unless an INSTALL
-        may have been sent. In that case only an operator can know whether the target will come back."""
-        ...
-
-
 def has_lost_it(reply: Reply) -> bool:
     """Whether the source says that it never had the shard, or the target that it is not meant: it runs on new disks."""
     return reply.code is Code.REFUSED and reason_of(reply).endswith(("it is absent at num 0", ANOTHER_GROUP))
-
-
-def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
-    """Why a group is not at this level, from its reply to PEER_UPGRADE; "" if it is."""
-    if reply.code is Code.OK:
-        return ""
-    why = reason_of(reply) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"
-    return f"group {group.gid} cannot take the cluster's level {level}: {why}"
 
 
 # --- one change ------------------------------------------------------------------------------------------------------
@@ -800,20 +692,3 @@ async def wait_until_served(
     finally:
         for shard in waiting:
             report_step(None, shard)
-
-
-# --- after the change ------------------------------------------------------------------------------------------------
-
-
-async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float) -> bool:
-    """Tell a group to delete a shard, or to keep it. False if it refuses. Raises `Unavailable` if it does not answer
-    in time."""
-    command = Keep(task.shard, task.num) if task.keep else DeleteShard(task.shard, task.num)
-    DELETE.begin.reach()
-    body = await group.command(encode_command(command), deadline_s=deadline_s)
-    if (
-        decode_reply(body, 0).code is Code.INSTALLED
-    ):  # the group serves the shard, but the change was cancelled without its answer
-        body = await group.command(encode_command(Revoke(task.shard, task.num)), deadline_s=deadline_s)
-    DELETE.done.reach()
-    return decode_reply(body, 0).code in (Code.OK, Code.GONE, Code.STALE) or has_lost_it(decode_reply(body, 0))

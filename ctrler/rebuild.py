@@ -24,10 +24,11 @@ from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import Addresses, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.fan_out import in_turns, with_each
 from shardkv.ctrler.first_change import DUE_TEXT
-from shardkv.ctrler.moves import ShardGroup
-from shardkv.ctrler.repairs import GAP, REBUILD, GroupInEpoch
-from shardkv.ctrler.upgrade import in_turns, raise_cluster, raise_group, with_each
+from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
+from shardkv.ctrler.repairs import GAP, REBUILD
+from shardkv.ctrler.upgrade import raise_cluster, raise_group
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.places import peer_name

@@ -20,7 +20,7 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import RecoveryOrder, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
+from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
 from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, need_level
 from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
 from shardkv.ctrler.upgrade import raise_group

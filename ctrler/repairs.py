@@ -14,32 +14,18 @@ So the number of a change tells whether it is a repair.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import trio
-
-from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.codes import Code, error
+from shardkv.codes import Code
 from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
-from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
+from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
 from shardkv.errors import Refused
 from shardkv.limits import checked_int
-from shardkv.protocol import (
-    MAX_EPOCH,
-    DeleteShard,
-    Keep,
-    Method,
-    RaiseFloor,
-    Revoke,
-    decode_command,
-    encode_command,
-    in_epoch,
-)
+from shardkv.protocol import MAX_EPOCH, RaiseFloor, encode_command
 from shardkv.raftlog.codec import array, dumps
 from shardkv.replies import decode_reply
 from shardkv.shard_copy import first_count
-from shardkv.shell import command
 
 REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"
@@ -114,59 +100,3 @@ async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
     body = await group.command(encode_command(RaiseFloor(first_count(num), shard)), deadline_s=ANSWER_MAX_S)
     if (reply := decode_reply(body, 0)).code is not Code.OK:
         raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
-
-
-# --- the groups, as controllers with such a past see them ------------------------------------------------------------
-
-
-class GroupInEpoch:
-    """A `ShardGroup` whose commands name the epoch of their controllers."""
-
-    def __init__(self, group: ShardGroup, epoch: int) -> None:
-        self._group = group
-        self._epoch = epoch
-        self.gid = group.gid
-        self.wrong_servers = group.wrong_servers
-
-    @property
-    def addresses(self) -> tuple[str, ...]:
-        """Those of the group's client, which learns more of them."""
-        return self._group.addresses
-
-    async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
-    ) -> list[Any]:
-        """See `ShardGroup`."""
-        return await self._group.call(method, args, deadline_s=deadline_s, attempt_s=attempt_s)
-
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """See `ShardGroup`."""
-        return await self._group.command(in_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s)
-
-
-class RetiredGroup:
-    """Answers for a retired group, which is never called. So a cancelled change and the cleanup end without it."""
-
-    addresses: tuple[str, ...] = ()
-
-    def __init__(self, gid: int, arrived: frozenset[tuple[int, int]]) -> None:
-        self.gid = gid
-        self.wrong_servers: dict[str, str] = {}
-        self._arrived = arrived
-
-    async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
-    ) -> list[Any]:
-        """Refuse."""
-        await trio.lowlevel.checkpoint()
-        return error(Code.REFUSED, f"it is given up: `{command('shardkv recover', self.gid)}` brings its shards back")
-
-    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Agree to the commands that end a move, and refuse the others."""
-        refusal = await self.call(Method.MOVE, [], deadline_s=deadline_s)
-        match decode_command(command):
-            case DeleteShard(shard, num) if (shard, num) in self._arrived:
-                return error(Code.INSTALLED)
-            case DeleteShard() | Keep() | Revoke():
-                return [int(Code.OK)]
-        return refusal

@@ -40,13 +40,15 @@ from shardkv.ctrler.config_store import (
 from shardkv.ctrler.controller import Controller, NotRunning
 from shardkv.ctrler.copy_progress import Phase
 from shardkv.ctrler.directory import GroupOf
+from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, is_renewed, unpack_restoring
-from shardkv.ctrler.moves import ANSWER_S, UnexpectedReply
+from shardkv.ctrler.groups import ANSWER_S
+from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
 from shardkv.ctrler.recovery import pass_on, recover, retire
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.ctrler.tokens import change_tokens, read_tokens
-from shardkv.ctrler.upgrade import GROUP_S, raise_cluster, with_each
+from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.failures import Log, contain
 from shardkv.limits import MAX_PAGE_BYTES, checked_int

@@ -10,8 +10,8 @@ from math import inf
 import trio
 
 from shardkv.codes import Code
-from shardkv.ctrler.first_change import held_shards
-from shardkv.ctrler.moves import ANSWER_MAX_S, ANSWER_S, ChangeOutdated, ChangeOver, Move, ShardGroup, StoredChange
+from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup, held_shards
+from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, StoredChange
 from shardkv.errors import KvError, Unavailable
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError

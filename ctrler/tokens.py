@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardkv.ctrler.config_store import (
-    TOKENS,
-    pack_grants,
-    unpack_grants,
-)
+from shardkv.ctrler.config_store import TOKENS, pack_grants, unpack_grants
 from shardkv.ctrler.records import Records
 from shardkv.errors import Maybe, NoKey, Refused, VersionMismatch
 from shardkv.peer.tokens import TOKENS_MAX, Grant

@@ -9,31 +9,25 @@ the next upgrade, when it joins, or before a shard moves to it or from it (`shar
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from math import ceil
-from typing import TypeVar
-
-import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.ctrler.moves import ShardGroup, upgrade_refusal
+from shardkv.codes import Code
+from shardkv.ctrler.fan_out import with_each
+from shardkv.ctrler.groups import ShardGroup
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level, NotRaised
-from shardkv.replies import decode_reply, level_in
+from shardkv.replies import Reply, decode_reply, level_in, reason_of
 from shardkv.store.failpoints import remote_step
-
-T = TypeVar("T")
 
 OWN = remote_step("upgrade.controllers", "the controllers take a higher level")
 GROUP = remote_step("upgrade.group", "a group is told the cluster's level")
 
 GROUP_S = 10.0
 """How long a group may take. Changes wait meanwhile."""
-TURNS = 16
-"""See `in_turns`."""
 
 
 async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_S) -> None:
@@ -72,41 +66,9 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
     await with_each(groups, lambda group: raise_group(group, level, GROUP_S))
 
 
-async def in_turns(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Do something with each group, in at most `TURNS` turns: with few groups one after another, with many several at a
-    time. If it fails, the turn is finished, and the error of its first group is raised."""
-    errors: dict[int, Exception] = {}
-
-    async def one(index: int) -> None:
-        try:
-            await work(groups[index])
-        except Exception as error:  # noqa: BLE001  # tidy: the caller gets it, and not in a group
-            errors[index] = error
-
-    at_once = max(1, ceil(len(groups) / TURNS))
-    for first in range(0, len(groups), at_once):
-        if at_once == 1:
-            await one(first)
-        else:
-            async with trio.open_nursery() as nursery:
-                for index in range(len(groups))[first : first + at_once]:
-                    nursery.start_soon(one, index)
-        if errors:
-            raise errors[min(errors)]
-
-
-async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Do something with all groups at the same time. At the end, raise `Refused` for those that refuse or are silent."""
-    behind: list[str] = []
-
-    async def one(group: T) -> None:
-        try:
-            await work(group)
-        except (Refused, Unavailable) as problem:
-            behind.append(str(problem))
-
-    async with trio.open_nursery() as nursery:
-        for group in groups:
-            nursery.start_soon(one, group)
-    if behind:
-        raise Refused("; ".join(sorted(behind)))
+def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
+    """Why a group is not at this level, from its reply to PEER_UPGRADE; "" if it is."""
+    if reply.code is Code.OK:
+        return ""
+    why = reason_of(reply) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"
+    return f"group {group.gid} cannot take the cluster's level {level}: {why}"

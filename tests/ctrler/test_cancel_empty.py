@@ -8,7 +8,8 @@ import trio
 from shardkv.codes import Code
 from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.controller import MOVES_AT_ONCE
-from shardkv.ctrler.moves import LOSS_S, UnexpectedReply
+from shardkv.ctrler.move_types import UnexpectedReply
+from shardkv.ctrler.moves import LOSS_S
 from shardkv.protocol import Install, encode_command
 from shardkv.shard_copy import summary_without_source
 from shardkv.tools.sim.cluster import SimCluster

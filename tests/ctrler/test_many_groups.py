@@ -11,8 +11,8 @@ from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import NEXT, pack_config, unpack_config
 from shardkv.ctrler.controller import MOVES_AT_ONCE
+from shardkv.ctrler.fan_out import TURNS, in_turns
 from shardkv.ctrler.first_change import refuse_a_past
-from shardkv.ctrler.upgrade import TURNS, in_turns
 from shardkv.errors import Refused
 from shardkv.replies import ShardStatus
 from shardkv.tools.sim.cluster import SimCluster, start_cluster

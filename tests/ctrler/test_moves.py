@@ -10,7 +10,9 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Change
-from shardkv.ctrler.moves import Move, Mover, ShardGroup, UnexpectedReply
+from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.move_types import Move, UnexpectedReply
+from shardkv.ctrler.moves import Mover
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.protocol import Install, Put, encode_command

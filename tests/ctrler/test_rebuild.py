@@ -9,7 +9,7 @@ from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CleanupTask
-from shardkv.ctrler.moves import UnexpectedReply
+from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Unclear, decide
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, Refused, Unavailable

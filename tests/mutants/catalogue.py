@@ -408,7 +408,8 @@ CONTROLLERS = (
             Edit(
                 "shardkv.ctrler.moves",
                 "        while (again := await self._copy(move.source, move.target, shard, position, summary)) is not None:",
-                "        with trio.move_on_after(ANSWER_S):\n"
+                "        from shardkv.ctrler.cleanup import CleanupTask, finish_cleanup\n"
+                "        with trio.move_on_after(1.0):\n"
                 "            await finish_cleanup(move.source, CleanupTask(move.source.gid, shard, self.num), float('inf'))\n"
                 "        while (again := await self._copy(move.source, move.target, shard, position, summary)) is not None:",
             ),

@@ -13,7 +13,8 @@ import trio
 from shardkv.client.api import Client
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.moves import Mover, ShardGroup
+from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.moves import Mover
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State

@@ -31,7 +31,9 @@ from shardkv.ctrler.config_store import (
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.first_change import RESTORING, pack_restoring, unpack_restoring
-from shardkv.ctrler.moves import ChangeOver, Move, Mover, MoveStep, ShardGroup, UnexpectedReply
+from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.move_types import ChangeOver, Move, MoveStep, UnexpectedReply
+from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.limits import MAX_PAGE_BYTES

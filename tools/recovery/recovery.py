@@ -20,7 +20,9 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Addresses, ControllerClient, RecoveryOrder
 from shardkv.ctrler.config_store import Change
-from shardkv.ctrler.moves import ChangeOver, Move, Mover, ShardGroup, UnexpectedReply
+from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
+from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.rebuild import holdings, listed, need_level
 from shardkv.ctrler.recovery import need_all_left_out
 from shardkv.ctrler.repairs import RECOVERY, Repairs

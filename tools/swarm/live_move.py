@@ -15,7 +15,9 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_S, GroupCaller
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Change
-from shardkv.ctrler.moves import Move, Mover, ShardGroup
+from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.move_types import Move
+from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.protocol import DeleteStep, ExpireStep, Install, SetStep, Step, Transact, encode_command
 from shardkv.raftlog.limits import NodeLimits

@@ -22,7 +22,7 @@ from shardkv.ctrler.api import rebuild
 from shardkv.ctrler.config_store import CLEANED, CURRENT, Cleanup, config_key, pack_cleanup, pack_config, pack_past
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
-from shardkv.ctrler.moves import UnexpectedReply
+from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine

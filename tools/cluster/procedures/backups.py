@@ -17,8 +17,9 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.codes import Code
 from shardkv.ctrler.api import overview
+from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.tokens import change_tokens, read_tokens
-from shardkv.ctrler.upgrade import GROUP_S, with_each
+from shardkv.ctrler.upgrade import GROUP_S
 from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
 from shardkv.places import SECRET_FILE

@@ -1,0 +1,56 @@
+"""Do the same for several groups or shards. The functions differ in how many run at a time, and in what an error does."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from math import ceil
+from typing import TypeVar
+
+import trio
+
+from shardkv.errors import Refused, Unavailable
+
+T = TypeVar("T")
+
+TURNS = 16
+"""See `in_turns`."""
+
+
+async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+    """Do something with all groups at the same time. At the end, raise `Refused` for those that refuse or are silent."""
+    behind: list[str] = []
+
+    async def one(group: T) -> None:
+        try:
+            await work(group)
+        except (Refused, Unavailable) as problem:
+            behind.append(str(problem))
+
+    async with trio.open_nursery() as nursery:
+        for group in groups:
+            nursery.start_soon(one, group)
+    if behind:
+        raise Refused("; ".join(sorted(behind)))
+
+
+async def in_turns(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+    """Do something with each group, in at most `TURNS` turns: with few groups one after another, with many several at a
+    time. If it fails, the turn is finished, and the error of its first group is raised."""
+    errors: dict[int, Exception] = {}
+
+    async def one(index: int) -> None:
+        try:
+            await work(groups[index])
+        except Exception as error:  # noqa: BLE001  # tidy: the caller gets it, and not in a group
+            errors[index] = error
+
+    at_once = max(1, ceil(len(groups) / TURNS))
+    for first in range(0, len(groups), at_once):
+        if at_once == 1:
+            await one(first)
+        else:
+            async with trio.open_nursery() as nursery:
+                for index in range(len(groups))[first : first + at_once]:
+                    nursery.start_soon(one, index)
+        if errors:
+            raise errors[min(errors)]
