@@ -13,10 +13,10 @@ from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.config_store import CLEANED, Cleanup, CleanupTask, pack_cleanup, unpack_cleanup
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.groups import ShardGroup
-from shardkv.ctrler.moves import has_lost_it
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.machine.move_refusals import has_lost_it
 from shardkv.protocol import DeleteShard, Keep, Revoke, encode_command
 from shardkv.replies import decode_reply
 from shardkv.store.failpoints import remote_step

@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -494,7 +495,7 @@ class Controller(Records):
             self._page_bytes,
             self._level(),
             sizes.status_of,
-            self._fell_back,
+            partial(self._fell_back, num),
         )
         self._copies = {num: mover.progress}
         is_repair = self.repairs().of(num) is not None
@@ -515,7 +516,7 @@ class Controller(Records):
             stored.expect_installs(move.shard for move in moves)
         elif len(moves) > MOVES_AT_ONCE:
             moves = await sizes.frozen_first(moves)
-        stay = await self._for_each(moves, mover.move)
+        stay = await self._for_each(moves, mover.take_back if change.cancelled else mover.move)
         if any(change.config.shards[shard] == NOBODY for shard in stay):
             stay |= {move.shard for move in moves if move.target is None}
         decided = await self._record(change, change.config.keeping(old, stay))
@@ -604,9 +605,9 @@ class Controller(Records):
             raise error
         return stay
 
-    def _fell_back(self, line: str) -> None:
+    def _fell_back(self, num: int, shard: int, why: str) -> None:
         self._fallbacks += 1
-        self._warn(line)
+        self._warn(f"change {num}: shard {shard} is frozen for the rest of its copy, because {why}")
 
     def _note_step(self, step: MoveStep | None, shard: int) -> None:
         if step is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import ceil
 from typing import TypeVar
 
@@ -16,6 +16,36 @@ TURNS = 16
 """See `in_turns`."""
 
 
+async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
+    """Do something with all items at the same time. `work` handles the errors that it expects."""
+    async with trio.open_nursery() as nursery:
+        for item in items:
+            nursery.start_soon(work, item)
+
+
+async def until_error(
+    tasks: Iterable[Callable[[], Awaitable[object]]],
+    expected: tuple[type[Exception], ...],
+    scope: trio.CancelScope | None = None,
+) -> None:
+    """Run all tasks at the same time. The first `expected` error cancels the others, and is raised without a group. To end
+    all tasks without an error, cancel `scope`."""
+    errors: list[Exception] = []
+    running = scope or trio.CancelScope()
+
+    async def one(task: Callable[[], Awaitable[object]]) -> None:
+        try:
+            await task()
+        except expected as error:
+            errors.append(error)
+            running.cancel()
+
+    with running:
+        await for_all(tasks, one)
+    if errors:
+        raise errors[0]
+
+
 async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Do something with all groups at the same time. At the end, raise `Refused` for those that refuse or are silent."""
     behind: list[str] = []
@@ -26,9 +56,7 @@ async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]])
         except (Refused, Unavailable) as problem:
             behind.append(str(problem))
 
-    async with trio.open_nursery() as nursery:
-        for group in groups:
-            nursery.start_soon(one, group)
+    await for_all(groups, one)
     if behind:
         raise Refused("; ".join(sorted(behind)))
 
@@ -49,8 +77,6 @@ async def in_turns(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) 
         if at_once == 1:
             await one(first)
         else:
-            async with trio.open_nursery() as nursery:
-                for index in range(len(groups))[first : first + at_once]:
-                    nursery.start_soon(one, index)
+            await for_all(range(len(groups))[first : first + at_once], one)
         if errors:
             raise errors[min(errors)]

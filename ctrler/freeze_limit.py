@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 import trio
 
-FROZEN_BYTES = 2 << 20
-"""The most frozen bytes that one group sends or receives at a time. A larger shard moves alone."""
+from shardkv.ctrler.copy_progress import FROZEN_BYTES
+
 GIVE_WAY_S = 1.0
 """The longest wait of a live copy for frozen shards. Its own changes pile up meanwhile."""
 

@@ -28,7 +28,7 @@ from shardkv.protocol import (
     in_epoch,
     prefixes,
 )
-from shardkv.replies import OK_FIELDS, Reply, decode_reply
+from shardkv.replies import OK_FIELDS, Reply, decode_reply, statuses_of
 from shardkv.shell import command
 
 ANSWER_S = 1.0
@@ -69,6 +69,14 @@ async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) ->
     if reply.code is Code.BAD_REQUEST:  # it runs an earlier release
         reply = decode_reply(await ask([]), OK_FIELDS[Method.STATUS])
     return reply
+
+
+async def shards_in_state(group: ShardGroup, state: str, num: int) -> set[int]:
+    """The shards that change `num` has put into this state, as any peer of the group has them. Raises `Unavailable`,
+    `CodecError`."""
+    reply = decode_reply(await group.call(Method.STATUS, [], deadline_s=ANSWER_S), OK_FIELDS[Method.STATUS])
+    rows = statuses_of(reply) if reply.code is Code.OK else []
+    return {row.shard for row in rows if (row.state, row.num) == (state, num)}
 
 
 class GroupInEpoch:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from shardkv.ctrler.groups import ShardGroup
+from shardkv.errors import KvError
 
 
 class Move(NamedTuple):
@@ -26,6 +28,11 @@ class MoveStep:
     gid: int
     since: float
     trouble: str = ""
+    no_space: bool = False
+
+
+ReportStep = Callable[[MoveStep | None, int], None]
+"""Gets the step that a shard is at, or None, and the shard."""
 
 
 class StoredChange(Protocol):
@@ -65,3 +72,7 @@ class SourceEmptied(UnexpectedReply):
     def __init__(self, text: str, gid: int) -> None:
         super().__init__(text)
         self.gid = gid
+
+
+MOVE_ERRORS = (ChangeOver, ChangeOutdated, UnexpectedReply, KvError)
+"""If one shard meets one of these, the work on all shards stops."""

@@ -468,7 +468,7 @@ class ControllerService:
             "copies": [
                 [shard, str(one.phase), min(one.copied, one.size), one.size]
                 for shard, one in sorted(status.copies.items())
-                if one.phase is not Phase.MOVED
+                if one.phase not in (Phase.NEW, Phase.MOVED)
             ],
             "moved": [len(moved), sum(moved)],
             "fallbacks": status.fallbacks,

@@ -28,8 +28,9 @@ from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS
 from shardkv.limits import checked_int
 from shardkv.machine import versioned
-from shardkv.machine.kv_machine import ANOTHER_GROUP, Control, VersionedMachine
+from shardkv.machine.kv_machine import Control, VersionedMachine
 from shardkv.machine.live_pages import checked_chunk, live_reply, store_patches
+from shardkv.machine.move_refusals import ANOTHER_GROUP, wrong_copy, wrong_state
 from shardkv.machine.pages import ROW, SESSION, CheckedPage, checked_page, read_page, shard_reply, store_rows
 from shardkv.machine.shards import (
     NO_SHARD,
@@ -78,8 +79,6 @@ GARBAGE_SLOWDOWN = 16
 """Garbage is removed this many times more slowly while a live copy leaves the group, which needs the same CPU and disk. The
 removal never stops, because the change may be waiting for that space."""
 
-COPY_DIFFERS = "or their contents differ; the copy starts again"
-"""How the refusal of an INSTALL ends if the copy has another digest than its source."""
 
 _FORMAT_KEY = b"format"
 _EPOCH_KEY = b"epoch"
@@ -303,11 +302,7 @@ class GroupMachine(VersionedMachine):
             restarts = restarts_of(record) + 1
             if restarts <= RESTARTS_MAX:
                 self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
-            return error(
-                Code.REFUSED,
-                f"shard {shard}: {staged.rows} rows, {staged.sessions} sessions staged, not the source's "
-                f"{wanted.rows}, {wanted.sessions}, {COPY_DIFFERS}",
-            )
+            return wrong_copy(shard, staged, wanted)
         scope = scope_of(shard, record)
         sessions.finish_import(txn, scope, wanted.tick, wanted.horizon)
         ahead_ms = wanted.time_ms - now_ms if wanted.time_ms else 0
@@ -392,8 +387,7 @@ def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecor
         case Action.INSTALLED:
             return error(Code.INSTALLED)
         case Action.REFUSE:
-            what = f"{step} of shard {shard} at num {num}"
-            return error(Code.REFUSED, f"{what}: it is {record.state.name.lower()} at num {record.num}")
+            return wrong_state(step, shard, num, record)
     return None
 
 

@@ -21,6 +21,7 @@ from shardkv.codes import Code, bad_request, error
 from shardkv.config import shard_of
 from shardkv.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
 from shardkv.machine import expiry, reasons, versioned
+from shardkv.machine.move_refusals import ANOTHER_GROUP
 from shardkv.machine.notes import Notes
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
@@ -80,8 +81,6 @@ DUE = error(Code.LATER)
 REBUILT = "the controllers were rebuilt, and these are older ones: stop them"
 """Why a command of an earlier epoch is refused."""
 
-ANOTHER_GROUP = "this is another group with that number"
-"""How the refusal ends if a group has not the identity, or not the shards, that the controllers expect."""
 
 _DESCRIBED = (State.SERVING, State.FROZEN)
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum

@@ -6,10 +6,12 @@ CONTROLLER = "shardkv.ctrler.controller"
 
 POST = "        return await self._put_next(state, Change(new, request))\n"
 FREEZE = """\
-        early = Mover(Change(new, request), None, lambda step, shard: None, self._now, level=self._level())
-        for shard, source, target in await self._moves(current, new):
-            if source is not None and target is not None:
-                await early._freeze(source, shard, target.gid, target.addresses)
+        from shardkv.ctrler.move_calls import MoveCalls
+        for move in await self._moves(current, new):
+            if move.source is not None and move.target is not None:
+                await MoveCalls(
+                    move, bool, num=new.num, level=self._level(), stored=None, report_step=lambda *step: None, now=self._now
+                ).freeze()
 """
 RECORD = "        decided = await self._record(change, change.config.keeping(old, stay))\n"
 DELETE = "            tasks -= await self._do_tasks(tasks)\n"

@@ -10,7 +10,7 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.config_store import NEXT, Cancel
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.moves import SILENCE_S, Mover
+from shardkv.ctrler.move_calls import SILENCE_S, MoveCalls
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Keep, decode_command
 from shardkv.tools.sim.cluster import SimCluster
@@ -259,22 +259,21 @@ def test_a_shard_that_is_refused_again_and_again_is_copied_after_longer_and_long
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
         copies = 0
-        probe = Mover._probe
+        probe = MoveCalls.probe
 
-        async def counted(self: Mover, *args: Any) -> Any:
+        async def counted(self: MoveCalls, *args: Any) -> Any:
             nonlocal copies
             copies += 1
             return await probe(self, *args)
 
-        freeze = Mover._freeze
+        freeze = MoveCalls.freeze
 
-        async def lying(self: Mover, *args: Any) -> Any:
+        async def lying(self: MoveCalls, *args: Any) -> Any:
             summary = await freeze(self, *args)
-            assert summary is not None
             return summary._replace(hash=b"x" * 16)
 
-        monkeypatch.setattr(Mover, "_probe", counted)
-        monkeypatch.setattr(Mover, "_freeze", lying)
+        monkeypatch.setattr(MoveCalls, "probe", counted)
+        monkeypatch.setattr(MoveCalls, "freeze", lying)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}), told)

@@ -4,6 +4,7 @@ import pytest
 
 from shardkv.config import shard_of
 from shardkv.ctrler import freeze_limit
+from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.moves import Mover
 from shardkv.protocol import Freeze, encode_command
 from shardkv.raftlog import features
@@ -16,7 +17,7 @@ SHARDS = 8
 @pytest.mark.parametrize(("shard_bytes", "at_once"), [(100, 4), (4_000, 2), (30_000, 1)])
 def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, at_once):
     monkeypatch.setattr(freeze_limit, "FROZEN_BYTES", 10_000)
-    frozen, counts, command = set(), [], Mover._command
+    frozen, counts, command = set(), [], MoveCalls.command
 
     async def watched(self, group, step, sent):
         if step == "freeze":
@@ -27,7 +28,7 @@ def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, a
             frozen.discard(sent.shard)
         return reply
 
-    monkeypatch.setattr(Mover, "_command", watched)
+    monkeypatch.setattr(MoveCalls, "command", watched)
 
     async def body(world):
         cluster = SimCluster(world, controllers=1, replicas=1, shards=SHARDS, service=True, level=features.IDENTITIES)

@@ -9,8 +9,9 @@ import trio
 from click.testing import CliRunner
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler import moves
-from shardkv.ctrler.moves import Mover
+from shardkv.ctrler.copy_progress import FROZEN_BYTES, NOTE_EVERY_S
+from shardkv.ctrler.freeze_limit import FreezeLimit
+from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused
 from shardkv.protocol import LiveChunk
@@ -45,16 +46,16 @@ class Scene:
         await self.control.init({1: self.cluster.start_group(1)._addresses})
         await self.control.join({2: self.cluster.start_group(2)._addresses})
         await self.write(range(keys))
-        command = Mover._command
+        command = MoveCalls.command
         asked, wanted = trio.open_memory_channel(1)
 
-        async def watched(mover, group, step, sent):
+        async def watched(calls, group, step, sent):
             self.steps.append(step)
             self.restarts += isinstance(sent, LiveChunk) and not sent.reached
             if step == "copy" and "freeze" not in self.steps:
                 await asked.send(done := trio.Event())
                 await done.wait()
-            return await command(mover, group, step, sent)
+            return await command(calls, group, step, sent)
 
         async def serve():  # not in the controller's task, which may be killed
             async for done in wanted:
@@ -62,7 +63,7 @@ class Scene:
                 done.set()
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Mover, "_command", watched)
+            patch.setattr(MoveCalls, "command", watched)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(serve)
                 try:
@@ -169,7 +170,7 @@ def test_a_rolling_restart_of_the_source_does_not_restart_the_copy():
     async def roll(scene, number):
         if number in (3, 9, 15):
             await restart(scene, number // 6)
-            await trio.sleep(moves.NOTE_EVERY_S)
+            await trio.sleep(NOTE_EVERY_S)
 
     assert moved(roll, keys=200, replicas=3).restarts == 0
 
@@ -230,7 +231,7 @@ def test_a_move_ends_soon_although_its_patches_are_only_deletes_of_large_rows():
 
 def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
     full = [True]
-    monkeypatch.setattr(moves.FreezeLimit, "has_room", lambda *args: not full)
+    monkeypatch.setattr(FreezeLimit, "has_room", lambda *args: not full)
 
     async def make_room(scene, number):
         if number == 25:
@@ -241,12 +242,12 @@ def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
 
 
 def test_a_copy_that_a_frozen_shard_slows_down_does_not_fall_back(monkeypatch):
-    limit, frozen = moves.FreezeLimit(), ExitStack()
-    monkeypatch.setattr(moves, "FreezeLimit", lambda: limit)
+    limit, frozen = FreezeLimit(), ExitStack()
+    monkeypatch.setattr("shardkv.ctrler.copier.FreezeLimit", lambda: limit)
 
     async def hold_up(scene, number):
         if number == 1:
-            frozen.enter_context(limit.reserve((1, 2), moves.FROZEN_BYTES))
+            frozen.enter_context(limit.reserve((1, 2), FROZEN_BYTES))
         if number < 20:
             await scene.write(range(20))
         else:

@@ -11,12 +11,14 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.move_types import Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.protocol import Install, Put, encode_command
 from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.window import Window
 from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup, SimPeer
@@ -38,6 +40,18 @@ class Alone:
 
 def change(num: int) -> Change:
     return Change(ShardConfig(num, (0,)))
+
+
+def calls_to(group: Any) -> MoveCalls:
+    return MoveCalls(
+        Move(0, group, group),
+        bool,
+        num=2,
+        level=LEVEL,
+        stored=Alone(),
+        report_step=lambda *step: None,
+        now=trio.current_time,
+    )
 
 
 def record_of(peer: SimPeer) -> ShardRecord:
@@ -96,9 +110,9 @@ def test_while_the_target_is_dead_it_is_the_target_that_is_waited_for(seed: int)
         await cluster.group(2).wait_leader()
         await controller.join({2: cluster._servers(2)})
         copies = 0
-        command = Mover._command
+        command = MoveCalls.command
 
-        async def then_dies(self: Mover, group: Any, step: str, sent: Any) -> Any:
+        async def then_dies(self: MoveCalls, group: Any, step: str, sent: Any) -> Any:
             nonlocal copies
             copies += step == "copy"
             if copies == 4:
@@ -106,7 +120,7 @@ def test_while_the_target_is_dead_it_is_the_target_that_is_waited_for(seed: int)
             return await command(self, group, step, sent)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Mover, "_command", then_dies)
+            patch.setattr(MoveCalls, "command", then_dies)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(controller.move, 0, 2)
                 await trio.sleep(15.0)
@@ -120,15 +134,14 @@ def test_while_the_target_is_dead_it_is_the_target_that_is_waited_for(seed: int)
 @pytest.mark.parametrize("page", [[b"", "z", False], [7, b"z", False], [b"", b"z", 1], [b"", b"", True]])
 def test_a_page_of_another_format_ends_the_move_with_one_line(page: list[Any]) -> None:
     class Other:
-        gid = 1
+        gid, addresses = 1, ()
 
         async def call(self, method: int, args: list[Any], **options: Any) -> list[Any]:
             return [0, None, *page]
 
     async def main() -> None:
-        mover = Mover(change(2), Alone(), lambda step, shard: None, trio.current_time)
         with pytest.raises(UnexpectedReply, match="shard 0, read: group 1 replied in another format: not a page after"):
-            await mover._read(Other(), 0, b"")  # type: ignore[arg-type]
+            await calls_to(Other()).read_frozen(b"", Window(1000, 1000))
 
     trio.run(main)
 
@@ -136,17 +149,16 @@ def test_a_page_of_another_format_ends_the_move_with_one_line(page: list[Any]) -
 @pytest.mark.parametrize("field", ["z", [300], 1 << 40, None, bytes(1000)])
 def test_a_position_or_summary_of_another_format_ends_the_move_with_one_line(field: Any) -> None:
     class Other:
-        gid = 1
+        gid, addresses = 1, ()
 
         async def command(self, data: bytes, **options: Any) -> list[Any]:
             return [0, field]
 
     async def main() -> None:
-        mover = Mover(change(2), Alone(), lambda step, shard: None, trio.current_time)
         other: Any = Other()
         with pytest.raises(UnexpectedReply, match="shard 0, probe: group 1 replied in another format"):
-            await mover._probe(other, 0)
+            await calls_to(other).probe()
         with pytest.raises(UnexpectedReply, match="shard 0, freeze: group 1 replied in another format"):
-            await mover._freeze(other, 0, 2, ())
+            await calls_to(other).freeze()
 
     trio.run(main)

@@ -47,7 +47,7 @@ async def move(cluster):
 
 async def move_frozen(cluster):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("shardkv.ctrler.moves.fits_a_page", lambda *args: True)
+        patch.setattr("shardkv.ctrler.copy_progress.fits_a_page", lambda *args: True)
         await move(cluster)
 
 

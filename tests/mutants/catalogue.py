@@ -406,12 +406,12 @@ CONTROLLERS = (
         "the source is deleted before the destination has committed the install",
         (
             Edit(
-                "shardkv.ctrler.moves",
-                "        while (again := await self._copy(move.source, move.target, shard, position, summary)) is not None:",
+                "shardkv.ctrler.move_calls",
+                "        return summary\n",
                 "        from shardkv.ctrler.cleanup import CleanupTask, finish_cleanup\n"
-                "        with trio.move_on_after(1.0):\n"
-                "            await finish_cleanup(move.source, CleanupTask(move.source.gid, shard, self.num), float('inf'))\n"
-                "        while (again := await self._copy(move.source, move.target, shard, position, summary)) is not None:",
+                "        with trio.move_on_after(ANSWER_S):\n"
+                "            await finish_cleanup(self.source, CleanupTask(self.source.gid, self.shard, self._num), float('inf'))\n"
+                "        return summary\n",
             ),
         ),
     ),
@@ -443,8 +443,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.controller",
-                "        stay = await self._for_each(moves, mover.move)\n",
-                "        stay = set()\n        with trio.move_on_after(0.05):\n            stay = await self._for_each(moves, mover.move)\n",
+                "        async with trio.open_nursery() as nursery:\n            for _ in moves:\n",
+                "        async with trio.open_nursery() as nursery:\n            nursery.cancel_scope.relative_deadline = 0.05\n            for _ in moves:\n",
             ),
         ),
     ),
@@ -470,15 +470,11 @@ CONTROLLERS = (
                 "if ",
             ),
             Edit("shardkv.machine.group_machine", "        if staged != wanted:\n", "        if False:\n"),
+            Edit("shardkv.ctrler.copier", "if not copy.reads_on(page, number, began):", "if True:"),
             Edit(
-                "shardkv.ctrler.moves",
-                "                    after, more = page.last, page.more\n",
-                "                    after, more = page.last, False\n",
-            ),
-            Edit(
-                "shardkv.ctrler.moves",
-                " or reached < summary.last",
-                "",
+                "shardkv.ctrler.copy_progress",
+                "self.position < self.summary.last",
+                "b'' == self.position < self.summary.last",
             ),
         ),
     ),
@@ -496,7 +492,7 @@ CONTROLLERS = (
     Mutant(
         "copied-again-without-a-pause",
         "a controller copies a shard again at once, however often the target refuses it",
-        (Edit("shardkv.ctrler.moves", "        if count >= COPIES_AT_ONCE:\n", "        if False:\n"),),
+        (Edit("shardkv.ctrler.copy_progress", "if self.refusals < COPIES_AT_ONCE:", "if True:"),),
     ),
     Mutant(
         "a-restored-cluster-keeps-addresses",
@@ -512,12 +508,12 @@ CONTROLLERS = (
     Mutant(
         "cancelled-without-asking",
         "a cancelled change gives a shard back to its old group though the new one may serve it",
-        (Edit("shardkv.ctrler.moves", "        if move.shard in self.change.installs:\n", "        if False:\n"),),
+        (Edit("shardkv.ctrler.moves", "        if move.shard in self._change.installs:\n", "        if False:\n"),),
     ),
     Mutant(
         "installs-are-not-recorded",
         "an install is sent that no cancel knows of",
-        (Edit("shardkv.ctrler.moves", "        await self._stored.record_install(shard)\n", ""),),
+        (Edit("shardkv.ctrler.move_calls", "        await self._stored.record_install(self.shard)\n", ""),),
     ),
     Mutant(
         "cancel-trusts-the-queue",

@@ -14,7 +14,7 @@ from shardkv.client.api import Client
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ShardGroup
-from shardkv.ctrler.moves import Mover
+from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
@@ -64,17 +64,17 @@ class Operator:
         """Group 2 installs a shard, and the controllers never hear that. Returns a client, and a key of the shard."""
         config = await self.client.query()
         shard = config.shards_of(1)[0]
-        command = Mover._command
+        command = MoveCalls.command
 
-        async def cut(mover: Mover, group: ShardGroup, step: str, sent: Any) -> Reply:
+        async def cut(calls: MoveCalls, group: ShardGroup, step: str, sent: Any) -> Reply:
             if step == "install":
                 patch.undo()
-                await command(mover, group, step, sent)
+                await command(calls, group, step, sent)
                 for peer in self.cluster._servers(2):
                     self.net.isolate(peer, self.cluster.store._addresses)
-            return await command(mover, group, step, sent)
+            return await command(calls, group, step, sent)
 
-        patch.setattr(Mover, "_command", cut)
+        patch.setattr(MoveCalls, "command", cut)
         await self.begin(partial(self.client.move, shard, 2))
         return self.cluster.client(), next(key for n in range(99) if config.shard_of(key := b"k%d" % n) == shard)
 
@@ -118,9 +118,9 @@ async def serves_all(cluster: SimCluster) -> None:
 
 def stops_at(patch: pytest.MonkeyPatch, step: str, then: Callable[[], None], *, after: bool = False) -> None:
     """`then` is called once, when a move comes to this step, or once the group has answered it."""
-    command, called = Mover._command, []
+    command, called = MoveCalls.command, []
 
-    async def watched(self: Mover, group: Any, what: str, sent: Any) -> Any:
+    async def watched(self: MoveCalls, group: Any, what: str, sent: Any) -> Any:
         if what == step and not after and not called:
             called.append(then())
         reply = await command(self, group, what, sent)
@@ -128,7 +128,7 @@ def stops_at(patch: pytest.MonkeyPatch, step: str, then: Callable[[], None], *, 
             called.append(then())
         return reply
 
-    patch.setattr(Mover, "_command", watched)
+    patch.setattr(MoveCalls, "command", watched)
 
 
 async def outcome_of(change: Awaitable[int], told: list[str]) -> None:

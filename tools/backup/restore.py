@@ -106,7 +106,7 @@ class Installer:
             self._steps.pop(shard, None)
         else:
             self._steps[shard] = step
-            if step.step.endswith("no space") and step.gid not in self._short:
+            if step.no_space and step.gid not in self._short:
                 self._short.add(step.gid)
                 self._tell(f"group {step.gid} is short of disk space: the copy waits until there is more")
 

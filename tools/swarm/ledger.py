@@ -15,8 +15,9 @@ from typing import Any
 
 from shardkv.codes import Code
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import COPY_DIFFERS, GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.move_refusals import is_wrong_copy
 from shardkv.machine.shards import State, scope_of
 from shardkv.protocol import (
     Delete,
@@ -193,7 +194,7 @@ class WatchedMachine(GroupMachine):
         if not isinstance(command, Install):
             return
         move, where = (command.shard, command.num), f"group {self._gid}, change {command.num}"
-        if body[0] == Code.REFUSED and body[1].endswith(COPY_DIFFERS):
+        if is_wrong_copy(body):
             ledger._require(move in ledger.damaged, f"{where}: {body[1]}")
         elif body[0] == Code.OK and command.summary.rows:
             ledger.moved.add(move)

@@ -141,7 +141,7 @@ class LiveMove:
             self._world.now,
             PAGE_BYTES,
             status_of=ShardSizes(self).status_of,
-            fell_back=lambda line: self._count(f"move: falls back, {line.partition(', ')[2]}"),
+            fell_back=lambda shard, why: self._count(f"move: falls back, because {why}"),
         )
         await mover.move(Move(0, *self._callers(name)))
 

@@ -1,0 +1,156 @@
+"""Copies shards: it does the actions that each `CopyProgress` asks for, through that shard's `MoveCalls`.
+
+Which action comes next is decided in `shardkv.ctrler.copy_progress`. Here is only what waits: the calls, and the limits
+that the shards of a change share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from itertools import count
+
+import trio
+
+from shardkv.client.rest import Rest
+from shardkv.ctrler.copy_progress import Action, CopyProgress, bytes_of
+from shardkv.ctrler.fan_out import until_error
+from shardkv.ctrler.freeze_limit import FreezeLimit
+from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
+from shardkv.ctrler.move_types import MOVE_ERRORS
+from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window, noting_slow_bytes
+from shardkv.replies import ShardPage, ShardStatus
+from shardkv.shard_copy import is_live_position
+
+StatusOf = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
+"""Tells how large a shard is at its source."""
+
+
+class Copier:
+    """Runs the copies of one change. `shardkv.ctrler.moves.Mover` describes the arguments."""
+
+    def __init__(self, page_bytes: int, status_of: StatusOf | None) -> None:
+        self._status_of = status_of
+        self._limit = FreezeLimit()
+        self._page = Window(page_bytes, FIRST_PAGE_BYTES)
+        """How long a page may be. All shards share it, because their pages wait behind each other."""
+        self._rest, self._live_rest = Rest(), Rest()
+        """A frozen shard does not rest for the pages of live copies."""
+
+    async def run(self, copy: CopyProgress, calls: MoveCalls) -> None:
+        """Until the target serves the shard. Raises what the calls raise."""
+        with ExitStack() as room:
+            while copy.action is not Action.DONE:
+                await self._act(copy, calls, room)
+                if not copy.holds_room:
+                    room.close()
+
+    async def _act(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
+        match copy.action:
+            case Action.PROBE | Action.RECHECK:
+                _target_is_at(copy, await calls.probe())
+            case Action.MEASURE:
+                assert self._status_of is not None, "a source without clients is not measured"
+                calls.waits_for(calls.source, "freeze")
+                copy.measured(await self._status_of(calls.source, calls.shard), trio.current_time())
+            case Action.NOTE:
+                copy.noted(*await calls.note(), trio.current_time())
+            case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
+                await self._copy_pages(copy, calls)
+            case Action.RESERVE:
+                await self._reserve(copy, calls, room)
+            case Action.FREEZE:
+                copy.frozen(await calls.freeze())
+            case Action.INSTALL:
+                try:
+                    _target_is_at(copy, await calls.install(copy.summary))
+                except CopyRefused as refusal:
+                    copy.refused(str(refusal))
+            case Action.RESTART:
+                if copy.pause_s:
+                    trouble = f"shard {calls.shard} was copied {copy.refusals} times and not installed: {copy.trouble}"
+                    await calls.pause(copy.pause_s, trouble)
+                _target_is_at(copy, await calls.probe())
+            case _:
+                raise AssertionError(f"nothing to do for {copy.action}")
+
+    async def _reserve(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
+        calls.waits_for_no_group()
+        gids, size = (calls.source.gid, calls.target.gid), copy.room_bytes
+        waits = copy.waits_for_room and not self._limit.has_room(gids, size)
+        if waits:
+            with trio.move_on_after(copy.room_timeout_s) as waiting:
+                await self._limit.wait_for_room(gids, size)
+            if waiting.cancelled_caught:
+                copy.no_room(trio.current_time())
+                return
+        room.enter_context(self._limit.reserve(gids, size))
+        copy.reserved(waited=waits)
+
+    async def _copy_pages(self, copy: CopyProgress, calls: MoveCalls) -> None:
+        """Copy at least one page. The next one is read while one is sent."""
+        pages, taken = trio.open_memory_channel[tuple[ShardPage, float]](0)
+        both = trio.CancelScope()
+
+        async def read() -> None:
+            async with pages:
+                after = copy.position
+                for number in count(1):
+                    began = trio.current_time()
+                    if copy.action is Action.COPY_FROZEN and not is_live_position(after):
+                        page = await calls.read_frozen(after, self._page)
+                    else:
+                        page = await calls.read_live(after, self._page, copy.rows_first)
+                    copy.page_read(page)
+                    await pages.send((page, trio.current_time() - began))
+                    if not copy.reads_on(page, number, began):
+                        return
+                    after = page.last
+
+        async def send() -> None:
+            calls.waits_for(calls.source, "read")
+            async for page, read_s in taken:
+                await self._send(copy, calls, page, read_s)
+                if copy.action is Action.DONE or copy.position != page.last:
+                    both.cancel()  # the page that is being read is of no use
+                    return
+                calls.waits_for(calls.source, "read")
+
+        await until_error([read, send], MOVE_ERRORS, both)
+        if copy.action is not Action.DONE:
+            copy.pages_ended(trio.current_time())
+
+    async def _send(self, copy: CopyProgress, calls: MoveCalls, page: ShardPage, read_s: float) -> None:
+        rest = await self._throttle(copy, calls)
+        size, began = bytes_of(page), trio.current_time()
+        with noting_slow_bytes() as slow_at:
+            reply = await calls.send(copy.position, page)
+        self._page.took(size, max(read_s, max(slow_at, default=began) - began))
+        if rest is not None and (page.busy or reply.busy):
+            rest.after(size, began)
+        if reply.position is None:
+            copy.installed()
+        else:
+            copy.page_sent(page, reply.position, reply.staged, self._page.size_bytes)
+
+    async def _throttle(self, copy: CopyProgress, calls: MoveCalls) -> Rest | None:
+        """Wait until the next page may be sent. Returns the `Rest` for which that page counts."""
+        if copy.action is Action.COPY_LIVE:
+            calls.waits_for_no_group()
+            if copy.is_throttled:
+                await self._live_rest.wait()
+            if not await self._limit.give_way((calls.source.gid, calls.target.gid)):
+                copy.page_waited()
+            return self._live_rest if copy.is_throttled else None
+        if copy.began_live:
+            return None  # the end of a live copy is urgent
+        await self._rest.wait()
+        return self._rest
+
+
+def _target_is_at(copy: CopyProgress, position: bytes | None) -> None:
+    if position is None:
+        copy.installed()
+    else:
+        copy.probed(position)

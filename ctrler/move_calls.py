@@ -1,0 +1,352 @@
+"""The calls that move one shard: each is repeated until its group answers, and its reply is decoded.
+
+docs/reference/protocol.md lists the commands.
+
+**The rule**: each step has the number of the change, and may be repeated by several controllers at the same time. If
+a group does not answer, the controller tries again for as long as it takes. In between it reads the change from the
+store again (`StoredChange.check`), in case another controller has finished or cancelled it.
+
+**No shard moves between levels.** The commands name the cluster's level, and a group of another one refuses them. A
+group that is behind is raised then (`shardkv.ctrler.upgrade`).
+
+**Time goes on while a shard moves.** An INSTALL has the time of the freeze plus what has passed since its reply. From
+level 2 on, a repeated freeze replies with the present time, so it also counts while no controller was at work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import trio
+
+from shardkv.codes import Code
+from shardkv.config import NOBODY
+from shardkv.ctrler.copy_progress import START_AGAIN
+from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup, shards_in_state
+from shardkv.ctrler.move_types import (
+    ChangeOver,
+    Move,
+    MoveStep,
+    ReportStep,
+    SourceEmptied,
+    StoredChange,
+    UnexpectedReply,
+)
+from shardkv.ctrler.upgrade import upgrade_refusal
+from shardkv.errors import Unavailable
+from shardkv.machine.move_refusals import has_lost_it
+from shardkv.peer.suspends import clock_with_suspends
+from shardkv.protocol import (
+    DeleteShard,
+    Freeze,
+    Handover,
+    Install,
+    InstallChunk,
+    Keep,
+    LiveChunk,
+    Method,
+    Note,
+    encode_command,
+)
+from shardkv.raftlog import features
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.window import Window
+from shardkv.replies import (
+    OK_FIELDS,
+    Reply,
+    ShardPage,
+    decode_reply,
+    live_page_of,
+    ok_fields,
+    position_of,
+    reason_of,
+    shard_page_of,
+    size_of,
+    summary_of,
+)
+from shardkv.shard_copy import Summary
+from shardkv.store.failpoints import remote_step
+
+T = TypeVar("T")
+
+STEPS = {
+    "probe": remote_step("move.probe", "the target says where the copy of a shard continues"),
+    "note": remote_step("move.note", "the source tracks the changes of a shard that is copied while it is served"),
+    "freeze": remote_step("move.freeze", "the source stops serving a shard"),
+    "read": remote_step("move.read", "a page of a shard from the source"),
+    "copy": remote_step("move.copy", "a page of a shard to the target"),
+    "install": remote_step("move.install", "the target serves a shard"),
+    "withdraw": remote_step("move.withdraw", "the target of a cancelled change deletes its copy of a shard"),
+    "upgrade": remote_step("move.upgrade", "a group that is behind takes the cluster's level"),
+    "keep": remote_step("move.keep", "the source of a cancelled change serves a shard again"),
+}
+"""The failpoints of each step."""
+
+NOT_YET_S = 0.01
+"""The pause after a peer replied that it has not applied the freeze yet."""
+NO_SPACE_S = 0.2
+"""The pause before a group that is short of space is asked again."""
+SILENCE_S = 20.0
+"""How long a copy that has begun may wait because its target does not answer or has no space. After this the change is
+cancelled, if no INSTALL was sent."""
+
+
+class CopyRefused(Exception):
+    """The target has not installed its copy. The text says why."""
+
+
+class PageReply(NamedTuple):
+    """The target's reply to a page: its position, the bytes that it has if it says so, and whether it asks for a rest."""
+
+    position: bytes | None
+    staged: int | None
+    busy: bool
+
+
+class MoveCalls:
+    """Calls the groups of one move in change `num`. `began_live()` says whether a live copy has begun. All calls raise
+    `ChangeOver`, `ChangeOutdated` and `UnexpectedReply`. A position of None means that the target serves the shard."""
+
+    def __init__(
+        self,
+        move: Move,
+        began_live: Callable[[], bool],
+        *,
+        num: int,
+        level: int,
+        stored: StoredChange,
+        report_step: ReportStep,
+        now: Callable[[], float],
+    ) -> None:
+        self.shard, self._source, self._target = move
+        self._began_live = began_live
+        self._num = num
+        self._level = level
+        self._stored = stored
+        self._report_step = report_step
+        self._now = now
+        self._frozen_at: tuple[Callable[[], float], float] | None = None
+        """If the shard has keys that expire: a clock, and what it showed at the reply to the freeze."""
+
+    @property
+    def source(self) -> ShardGroup:
+        """The group that had the shard."""
+        assert self._source is not None, "the shard is created empty"
+        return self._source
+
+    @property
+    def target(self) -> ShardGroup:
+        """The group that gets the shard."""
+        assert self._target is not None, "nobody gets the shard"
+        return self._target
+
+    # --- the steps, in the order of a move ---------------------------------------------------------------------------
+
+    async def probe(self) -> bytes | None:
+        """Ask the target for the position."""
+        reply = await self.command(self.target, "probe", InstallChunk(self.shard, self._num, b"", b""))
+        return self._position_in(reply, "probe")
+
+    async def note(self) -> tuple[int, int]:
+        """Let the source track the keys that change. Returns the shard's keys and bytes."""
+        return self._from_source(size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note")
+
+    async def read_live(self, after: bytes, window: Window, rows_first: bool) -> ShardPage:
+        """Read the next page of a live copy."""
+        reply = await self._read(Method.READ_LIVE, after, window.size_bytes, rows_first)
+        return START_AGAIN if reply.code is Code.BEHIND else self._from_source(live_page_of, reply, "read")
+
+    async def freeze(self) -> Summary:
+        """Freeze the shard at its source."""
+        command = Freeze(self.shard, self._num, self.target.gid, self.target.addresses)
+        summary = self._from_source(summary_of, await self.command(self.source, "freeze", command), "freeze")
+        if summary.time_ms:
+            clock = clock_with_suspends()
+            self._frozen_at = clock, clock()
+        return summary
+
+    async def read_frozen(self, after: bytes, window: Window) -> ShardPage:
+        """Read the next page of a frozen shard."""
+        while (reply := await self._read(Method.READ_SHARD, after, window.size_bytes)).code is Code.NOT_YET:
+            await trio.sleep(NOT_YET_S)  # the next call goes to another peer
+        return self._from_source(partial(shard_page_of, after), reply, "read")
+
+    async def send(self, after: bytes, page: ShardPage) -> PageReply:
+        """Send the page that follows position `after` to the target."""
+        chunk: InstallChunk | LiveChunk = InstallChunk(self.shard, self._num, after, page.entries)
+        if page.patches is not None:
+            chunk = LiveChunk(self.shard, self._num, after, page.last, page.patches, page.entries)
+        reply = await self.command(self.target, "copy", chunk)
+        if reply.code is Code.OK and page.patches is not None:
+            return PageReply(page.last, self._decode(size_of, reply, self.target, "copy")[1], bool(reply.tick))
+        return PageReply(self._position_in(reply, "copy"), None, bool(reply.tick))
+
+    async def install(self, summary: Summary) -> bytes | None:
+        """Let the target serve the shard. Returns its position if it lacks something. Raises `CopyRefused`."""
+        await self._stored.record_install(self.shard)
+        reply = await self.command(self.target, "install", Install(self.shard, self._num, summary))
+        if reply.code is Code.REFUSED:
+            raise CopyRefused(reason_of(reply))
+        return None if reply.code is Code.OK else self._position_in(reply, "install")
+
+    async def pause(self, seconds: float, trouble: str) -> None:
+        """Wait before another copy, and show why."""
+        self.waits_for(self.target, "install", trouble)
+        await trio.sleep(seconds)
+        await self._stored.check(self.target)
+
+    async def unassign(self) -> bool:
+        """Freeze a shard that nobody gets. False if the source refuses, because the shard has keys."""
+        reply = await self.command(self.source, "freeze", Freeze(self.shard, self._num, NOBODY, ()))
+        if reply.code is Code.REFUSED:
+            return False
+        self._from_source(summary_of, reply, "freeze")
+        return True
+
+    # --- the steps of a cancelled change -----------------------------------------------------------------------------
+
+    async def withdraw(self) -> bool:
+        """Let the target delete its copy. False if it serves the shard. Only the group itself can say that it does not, so
+        an empty one in its place counts as silent."""
+        began = self._now()
+        while True:
+            reply = await self.command(self.target, "withdraw", DeleteShard(self.shard, self._num))
+            if reply.code in (Code.OK, Code.INSTALLED):
+                return reply.code is Code.OK
+            if not has_lost_it(reply) and reply.code is not Code.BAD_REQUEST:  # below level 6 it knows no identities
+                raise self._unexpected(self.target, "withdraw", reply)
+            await self._check_progress(self.target, "withdraw", began)
+            await trio.sleep(ANSWER_S)
+
+    async def keep(self, *, may_refuse: bool) -> bool:
+        """Let the source serve the shard again. False if it refuses, and may."""
+        reply = await self.command(self.source, "keep", Keep(self.shard, self._num))
+        kept = reply.code is Code.OK or has_lost_it(reply)
+        if not kept and not may_refuse:
+            raise self._unexpected(self.source, "keep", reply)
+        return kept
+
+    # --- what `status` shows -----------------------------------------------------------------------------------------
+
+    def waits_for(self, group: ShardGroup, step: str, trouble: str = "") -> None:
+        """Report what the shard waits for from now on."""
+        self._report_step(MoveStep(self.shard, step, group.gid, self._now(), trouble), self.shard)
+
+    def waits_for_no_group(self) -> None:
+        """Report that the shard is at no step."""
+        self._report_step(None, self.shard)
+
+    # --- retries -----------------------------------------------------------------------------------------------------
+
+    async def command(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
+        """Commit a command in a group, which is first raised to the cluster's level if it is behind. All commands pass
+        here."""
+        if not isinstance(command, Handover):
+            return await self._commit(group, step, command)
+        command = command._replace(level=self._level)
+        reply = await self._commit(group, step, command)
+        if reply.code is not Code.BAD_REQUEST or self._level < features.MOVES_NAME_LEVEL:
+            return reply
+        self.waits_for(group, "upgrade")
+        reply = await self._until_answered(group, "upgrade", partial(group.call, Method.PEER_UPGRADE, [self._level]), 0)
+        if why := upgrade_refusal(reply, group, self._level):
+            raise UnexpectedReply(f"change {self._num}, shard {self.shard}: {why}")
+        return await self._commit(group, step, command)
+
+    async def _commit(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
+        def ask(**timeouts: float) -> Awaitable[list[Any]]:
+            return group.command(encode_command(self._as_of_now(command)), **timeouts)
+
+        self.waits_for(group, step)
+        return await self._until_answered(group, step, ask, ok_fields(command))
+
+    def _as_of_now(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
+        if not isinstance(command, Install) or self._frozen_at is None:
+            return command
+        clock, since = self._frozen_at
+        time_ms = command.summary.time_ms + int((clock() - since) * 1000)
+        return command._replace(summary=command.summary._replace(time_ms=time_ms))
+
+    async def _read(self, method: Method, *args: object) -> Reply:
+        ask = partial(self.source.call, method, [self.shard, self._num, *args])
+        return await self._until_answered(self.source, "read", ask, OK_FIELDS[method])
+
+    async def _until_answered(
+        self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
+    ) -> Reply:
+        """Call `ask` with longer and longer timeouts, until the group answers and has space."""
+        shard, began, patience_s = self.shard, self._now(), ANSWER_S
+        STEPS[step].begin.reach()
+        while True:
+            try:
+                body = await ask(deadline_s=patience_s, attempt_s=patience_s)
+            except Unavailable:
+                patience_s = min(2 * patience_s, ANSWER_MAX_S)
+                await self._check_progress(group, step, began)
+                continue
+            reply = self._decode(lambda got: decode_reply(got, fields), body, group, step)
+            if reply.code is Code.STALE:
+                raise ChangeOver(
+                    f"group {group.gid} has seen change {reason_of(reply)} for shard {shard}; this is change {self._num}"
+                )
+            if reply.code is not Code.NO_SPACE:
+                STEPS[step].done.reach()
+                return reply
+            await self._check_progress(group, step, began)
+            self._report_step(MoveStep(shard, f"{step}, no space", group.gid, began, no_space=True), shard)
+            await trio.sleep(NO_SPACE_S)
+
+    async def _check_progress(self, group: ShardGroup, step: str, began: float) -> None:
+        """A group has not done a step since `began`. Check whether the change still runs, and whether it should be
+        cancelled."""
+        await self._stored.check(group)
+        if self._now() - began < SILENCE_S:
+            return
+        if step in ("install", "withdraw"):
+            way_out = "start it, or run `shardkv ctrl cancel --accept-loss` if it is lost"
+            trouble = f"group {group.gid} does not answer, and may already serve shard {self.shard}: {way_out}"
+            self._report_step(MoveStep(self.shard, step, group.gid, began, trouble), self.shard)
+        elif step in ("probe", "copy") and (self._began_live() or await self._is_frozen()):
+            await self._stored.target_is_silent(self.shard)
+
+    async def _is_frozen(self) -> bool:
+        """Whether the source does not serve the shard any more."""
+        if self._source is not None:
+            with suppress(Unavailable, CodecError):
+                return self.shard in await shards_in_state(self._source, "frozen", self._num)
+        return False
+
+    # --- replies -----------------------------------------------------------------------------------------------------
+
+    def _position_in(self, reply: Reply, step: str) -> bytes | None:
+        if reply.code is Code.INSTALLED:
+            return None
+        if reply.code not in (Code.OK, Code.RESUME):
+            raise self._unexpected(self.target, step, reply)
+        return self._decode(position_of, reply, self.target, step)
+
+    def _from_source(self, decode: Callable[[Reply], T], reply: Reply, step: str) -> T:
+        if reply.code is Code.GONE:
+            raise ChangeOver(f"another controller has moved shard {self.shard} and deleted it at its source")
+        if reply.code is not Code.OK:
+            raise self._unexpected(self.source, step, reply)
+        return self._decode(decode, reply, self.source, step)
+
+    def _decode(self, decode: Callable[[Any], T], value: Any, group: ShardGroup, step: str) -> T:
+        try:
+            return decode(value)
+        except CodecError as error:
+            raise UnexpectedReply(
+                f"shard {self.shard}, {step}: group {group.gid} replied in another format: {error}"
+            ) from error
+
+    def _unexpected(self, group: ShardGroup, step: str, reply: Reply) -> UnexpectedReply:
+        text = f"change {self._num}, shard {self.shard}, {step}: group {group.gid} answered {reply.why}"
+        if has_lost_it(reply):
+            return SourceEmptied(text, group.gid)
+        return UnexpectedReply(
+            text + ("; `shardkv ctrl cancel` ends the change" if reply.code is Code.BAD_REQUEST else "")
+        )

@@ -1,0 +1,43 @@
+"""The refusals of a move's steps that programs act on: each writer beside its reader.
+
+**The rule**: these words are protocol, and never change. A refusal has only its text, and the controllers of all releases
+compare its end.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shardkv.codes import Code, error
+from shardkv.machine.shards import ShardRecord, State
+from shardkv.replies import Reply, reason_of
+from shardkv.shard_copy import Summary
+
+ANOTHER_GROUP = "this is another group with that number"
+"""How the refusal ends if a group has not the identity, or not the shards, that the controllers expect."""
+
+_NEVER_HAD_IT = "it is absent at num 0"
+_COPY_DIFFERS = "or their contents differ; the copy starts again"
+
+
+def wrong_state(step: str, shard: int, num: int, record: ShardRecord) -> list[Any]:
+    """The reply to a step that the shard's record does not allow."""
+    never_had_it = record.state is State.ABSENT and record.num == 0
+    why = _NEVER_HAD_IT if never_had_it else f"it is {record.state.name.lower()} at num {record.num}"
+    return error(Code.REFUSED, f"{step} of shard {shard} at num {num}: {why}")
+
+
+def has_lost_it(reply: Reply) -> bool:
+    """Whether the source says that it never had the shard, or the target that it is not meant: it runs on new disks."""
+    return reply.code is Code.REFUSED and reason_of(reply).endswith((_NEVER_HAD_IT, ANOTHER_GROUP))
+
+
+def wrong_copy(shard: int, staged: Summary, wanted: Summary) -> list[Any]:
+    """The reply to an INSTALL whose summary is not that of the copy."""
+    counts = f"{staged.rows} rows, {staged.sessions} sessions staged, not the source's {wanted.rows}, {wanted.sessions}"
+    return error(Code.REFUSED, f"shard {shard}: {counts}, {_COPY_DIFFERS}")
+
+
+def is_wrong_copy(body: list[Any]) -> bool:
+    """Whether this reply is from `wrong_copy`."""
+    return bool(body[0] == Code.REFUSED and body[1].endswith(_COPY_DIFFERS))
