@@ -15,7 +15,7 @@ from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
-from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.errors import Refused, Unavailable
 from shardkv.machine.move_refusals import has_lost_it
 from shardkv.protocol import DeleteShard, Keep, Revoke, encode_command
 from shardkv.replies import decode_reply
@@ -71,9 +71,7 @@ class Cleaner:
 
     async def _put_cleanup(self, cleanup: Cleanup, version: int) -> bool:
         CLEAN.begin.reach()
-        try:
-            await self._records.store.put(CLEANED, pack_cleanup(cleanup), version)
-        except (VersionMismatch, Maybe, NoKey):
+        if not await self._records.try_put(CLEANED, pack_cleanup(cleanup), version):
             return False
         CLEAN.done.reach()
         return True

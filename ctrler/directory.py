@@ -25,7 +25,7 @@ from shardkv.ctrler.groups import (
 from shardkv.ctrler.identities import identities_of, shown_by_any
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
-from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.errors import Refused, Unavailable
 from shardkv.places import peer_name, split_name
 from shardkv.protocol import Identify, checked_identity, encode_command
 from shardkv.raftlog import features
@@ -133,12 +133,8 @@ class GroupDirectory:
                 return
 
     async def _put_group(self, gid: int, addresses: dict[str, str], identity: int, version: int) -> bool:
-        with suppress(VersionMismatch, Maybe, NoKey):
-            await self._records.store.put(
-                addresses_key(gid), pack_addresses(addresses, self._cluster, identity), version
-            )
-            return True
-        return False
+        value = pack_addresses(addresses, self._cluster, identity)
+        return await self._records.try_put(addresses_key(gid), value, version) is not None
 
     async def place(self, gid: int, addresses: Sequence[str]) -> None:
         """Store the addresses that a join names. Call it inside `placing`."""

@@ -11,7 +11,7 @@ these may be down. So they also know of themselves what is *due* instead of a fi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 import trio
@@ -19,9 +19,9 @@ import trio
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import FORMAT, unpack_record
-from shardkv.ctrler.fan_out import in_turns
+from shardkv.ctrler.fan_out import for_all, in_turns
 from shardkv.ctrler.groups import ANSWER_S, ShardGroup, held_shards
-from shardkv.ctrler.move_types import MoveStep, UnexpectedReply
+from shardkv.ctrler.move_types import MoveStep, ReportStep, UnexpectedReply
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.codec import CodecError, array, dumps, shown
 from shardkv.replies import ShardStatus, statuses_of
@@ -112,16 +112,12 @@ async def refuse_a_past(config: ShardConfig, groups: Sequence[ShardGroup], heard
             if not await _fits(group, config, ANSWER_S, heard=group.gid in heard):
                 old.add(group.gid)
 
-    async with trio.open_nursery() as nursery:
-        for group in groups:
-            nursery.start_soon(ask, group)
+    await for_all(groups, ask)
     if old:
         raise Refused(f"group {min(old)} has had shards: {REBUILD_THEM}")
 
 
-async def wait_for_groups(
-    config: ShardConfig, groups: Sequence[ShardGroup], report: Callable[[MoveStep | None, int], None]
-) -> None:
+async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
     """Before the first change installs anything: wait until each of its groups has shown that it has no past. Raises
     `UnexpectedReply` if one has, and `Unavailable` after a while."""
 

@@ -21,6 +21,7 @@ from contextlib import suppress
 import trio
 
 from shardkv.codes import Code
+from shardkv.ctrler.fan_out import for_all
 from shardkv.ctrler.groups import ANSWER_S, ShardGroup
 from shardkv.errors import Refused, Unavailable
 from shardkv.protocol import Method
@@ -52,7 +53,5 @@ async def identities_of(peers: Mapping[str, ShardGroup]) -> dict[str, int]:
                 case [Code.OK, int(identity)]:
                     found[address] = identity
 
-    async with trio.open_nursery() as nursery:
-        for address in peers:
-            nursery.start_soon(ask, address)
+    await for_all(peers, ask)
     return found

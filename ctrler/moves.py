@@ -17,25 +17,19 @@ Otherwise the shard goes to the target, or the change waits for the target's ans
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.config_store import Cancel, Change
 from shardkv.ctrler.copier import Copier, StatusOf
 from shardkv.ctrler.copy_progress import CopyProgress
-from shardkv.ctrler.groups import ANSWER_S
-from shardkv.ctrler.move_calls import NO_SPACE_S, CopyRefused, MoveCalls
-from shardkv.ctrler.move_types import Move, MoveStep, ReportStep, StoredChange, UnexpectedReply
-from shardkv.errors import Unavailable
+from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
+from shardkv.ctrler.move_types import Move, ReportStep, StoredChange, UnexpectedReply
 from shardkv.limits import MAX_PAGE_BYTES
-from shardkv.protocol import Method
 from shardkv.raftlog.types import LEVEL
-from shardkv.replies import OK_FIELDS, decode_reply, statuses_of
 from shardkv.shard_copy import summary_without_source
 
 KEEP_S = 5.0
@@ -160,29 +154,3 @@ class Mover:
             return False
         finally:
             calls.waits_for_no_group()
-
-
-async def wait_until_served(
-    moves: Sequence[Move], num: int, stored: StoredChange, report_step: Callable[[MoveStep | None, int], None]
-) -> None:
-    """Wait until the targets serve their shards, which an operator's program sends them in change `num`. Raises
-    `ChangeOver`, `ChangeOutdated`, `CodecError`."""
-    began, trouble = trio.current_time(), "`shardkv recover` copies the shards: if it has ended, run it again"
-    waiting = {move.shard: move.target for move in moves if move.target is not None}
-    try:
-        for shard, target in waiting.items():
-            report_step(MoveStep(shard, "recover", target.gid, began, trouble), shard)
-        while waiting:
-            for target in {group.gid: group for group in waiting.values()}.values():
-                await stored.check(target)
-                with suppress(Unavailable):
-                    body = await target.call(Method.STATUS, [], deadline_s=ANSWER_S)
-                    reply = decode_reply(body, OK_FIELDS[Method.STATUS])
-                    for row in statuses_of(reply) if reply.code is Code.OK else ():
-                        if (row.state, row.num) == ("serving", num) and row.shard in waiting:
-                            del waiting[row.shard]
-                            report_step(None, row.shard)
-            await trio.sleep(NO_SPACE_S if waiting else 0)
-    finally:
-        for shard in waiting:
-            report_step(None, shard)

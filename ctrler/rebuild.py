@@ -24,7 +24,7 @@ from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import Addresses, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.fan_out import in_turns, with_each
+from shardkv.ctrler.fan_out import for_all, in_turns, with_each
 from shardkv.ctrler.first_change import DUE_TEXT
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
 from shardkv.ctrler.repairs import GAP, REBUILD
@@ -199,11 +199,9 @@ class Rebuild:
         controller = self._controller
         need_level(self._level.committed(), "a rebuild")
         current = (await controller.init_controller()).current
-        if (done := await controller.outcome_of(request)) is not None:
-            if done.cancelled:
-                raise Refused(done.cancelled)
-            return done.num
-        try:
+        if (done := await controller.replay(request)) is not None:
+            return done
+        async with controller.recording_refusal(request):
             if await controller.due() == "restore":
                 raise Refused(DUE_TEXT["restore"])
             self._check_wanted(current)
@@ -216,9 +214,6 @@ class Rebuild:
             )
             await controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
             found, decision = await self._survey(epoch)
-        except Refused as refusal:
-            await controller.refuse(request, str(refusal))  # or a late repeat could succeed
-            raise
         lost = self._lost if decision.orphans else frozenset()
         # A recovery looks among the members for frozen copies of the shards that it brings back.
         orphans = set(decision.orphans)
@@ -303,9 +298,7 @@ class Rebuild:
             except Refused as refusal:
                 refusals.append(refusal)
 
-        async with trio.open_nursery() as nursery:
-            for gid in groups:
-                nursery.start_soon(ask, gid)
+        await for_all(groups, ask)
         if refusals:
             raise refusals[0]
         if silent := sorted(groups.keys() - found.keys()):

@@ -1,7 +1,9 @@
-"""Read the configuration, its history and the running change from the controllers' store (`shardkv.ctrler.config_store`)."""
+"""Reads and conditional writes of the controllers' records (`shardkv.ctrler.config_store`)."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from shardkv.config import ShardConfig
@@ -10,13 +12,17 @@ from shardkv.ctrler.config_store import (
     CURRENT,
     NEXT,
     Change,
+    ChangeOutcome,
     ConfigStore,
     config_key,
+    pack_outcome,
+    request_key,
     unpack_change,
     unpack_config,
+    unpack_outcome,
     unpack_past,
 )
-from shardkv.errors import Maybe, NoKey, VersionMismatch
+from shardkv.errors import Maybe, NoKey, Refused, VersionMismatch
 
 
 class ConfigState(NamedTuple):
@@ -75,6 +81,23 @@ class Records:
         value, _ = await self.store.get(config_key(num), newest=newest)
         return unpack_past(value)
 
+    # --- conditional writes ------------------------------------------------------------------------------------------
+
+    async def try_put(self, key: str, value: bytes, version: int) -> int | None:
+        """Write a record if it still has this version, and return the new one. None if it was not written, or perhaps was:
+        read it again, and decide again."""
+        try:
+            return await self.store.put(key, value, version)
+        except (VersionMismatch, NoKey, Maybe):
+            return None
+
+    async def update(self, key: str, change: Callable[[bytes | None], bytes]) -> None:
+        """Store what `change` makes of a record. It may be called again, also with its own result."""
+        while True:
+            value, version = await self.get(key)
+            if await self.try_put(key, change(value), version):
+                return
+
     async def create(self, key: str, value: bytes) -> bool:
         """Write a record that is written only once. True if certainly this call wrote it."""
         while True:
@@ -85,3 +108,39 @@ class Records:
                 return False
             except Maybe:
                 continue
+
+    # --- the outcomes of requests ------------------------------------------------------------------------------------
+
+    async def outcome_of(self, request: bytes) -> ChangeOutcome | None:
+        """The outcome of a request. None if there is no change for it, or if the change is not over."""
+        if not request:
+            return None
+        value, _ = await self.get(request_key(request), newest=False)
+        return None if value is None else unpack_outcome(value)
+
+    async def replay(self, request: bytes) -> int | None:
+        """Answer a repeated request as before: see `num_of`. None if it has no outcome yet."""
+        outcome = await self.outcome_of(request)
+        return None if outcome is None else num_of(outcome)
+
+    async def refuse(self, request: bytes, why: str) -> None:
+        """Record that no change will ever be made for this request."""
+        if request:
+            await self.create(request_key(request), pack_outcome(ChangeOutcome(0, why)))
+
+    @asynccontextmanager
+    async def recording_refusal(self, request: bytes) -> AsyncIterator[None]:
+        """If the block raises `Refused`, that is the request's outcome. Otherwise a late repeat could succeed, after the
+        caller was told no."""
+        try:
+            yield
+        except Refused as error:
+            await self.refuse(request, str(error))
+            raise
+
+
+def num_of(outcome: ChangeOutcome) -> int:
+    """The number of the new configuration. Raises `Refused` if the change was cancelled or refused."""
+    if outcome.cancelled:
+        raise Refused(outcome.cancelled)
+    return outcome.num

@@ -63,14 +63,12 @@ async def retire(
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
     """Steps 2 and 3. Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
     current = (await controller.init_controller()).current
-    if (done := await controller.outcome_of(request)) is not None:
-        if done.cancelled:
-            raise Refused(done.cancelled)
-        return done.num
+    if (done := await controller.replay(request)) is not None:
+        return done
     lost = sorted(current.groups.keys() & order.lost)
     if not lost:
         return current.num
-    try:
+    async with controller.recording_refusal(request):
         config = _without(current, lost, order, controller.repairs())
         for gid, addresses in order.new_groups.items():
             if gid not in current.groups:  # the operator's files may be older than what a member has reported
@@ -78,9 +76,6 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         for group in await controller.directory.groups(config):
             if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
                 await _prepare(controller, group, order, config.num, level)
-    except Refused as refusal:
-        await controller.refuse(request, str(refusal))
-        raise
     copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
     text = f"recovery of {listed('group', lost)}" + f": {order.text}" * bool(order.text)
     repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)

@@ -4,8 +4,7 @@ It is the record `repairs`, which exists only from level 4 on:
 
     [2, epoch, [gid ...], [[shard, num] ...], [[kind, after, num, [gid ...], text] ...]]
 
-A *repair* is a change that does not follow from the configuration before it: a rebuild (`shardkv.ctrler.rebuild`) or a
-recovery (`shardkv.ctrler.recovery`). Its number may leave a gap in the history.
+`shardkv.ctrler` defines the terms. The number of a repair may leave a gap in the history.
 
 **The rule**: a repair is in this record before it is posted, and leaves it before any other change is posted in its place.
 So the number of a change tells whether it is a repair.
@@ -17,6 +16,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from shardkv.codes import Code
+from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
@@ -26,6 +26,7 @@ from shardkv.protocol import MAX_EPOCH, RaiseFloor, encode_command
 from shardkv.raftlog.codec import array, dumps
 from shardkv.replies import decode_reply
 from shardkv.shard_copy import first_count
+from shardkv.shell import command
 
 REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"
@@ -100,3 +101,15 @@ async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
     body = await group.command(encode_command(RaiseFloor(first_count(num), shard)), deadline_s=ANSWER_MAX_S)
     if (reply := decode_reply(body, 0)).code is not Code.OK:
         raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
+
+
+def require_living(repairs: Repairs, old: ShardConfig, new: ShardConfig) -> None:
+    """Refuse a change that would wait for a group that is known to be lost."""
+    if again := repairs.retired & (new.groups.keys() - old.groups.keys()):
+        raise Refused(f"group {min(again)} was given up, and its number is not used again: take another one")
+    moving = {gid for pair in zip(old.shards, new.shards, strict=True) if pair[0] != pair[1] for gid in pair}
+    moving |= repairs.left_out & (old.groups.keys() - new.groups.keys())  # it may have any of the missing shards
+    if lost := repairs.lost & moving:
+        raise Refused(
+            f"this change needs group {min(lost)}, which is lost: run `{command('shardkv recover', min(lost))}` first"
+        )

@@ -24,7 +24,7 @@ from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.client.router import Routing, encode_routing
 from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SERVERS, ShardConfig
-from shardkv.ctrler.api import METHODS, WAS_CANCELLED, Control, RequestState
+from shardkv.ctrler.api import METHODS, Control, RequestState, cancelled_text
 from shardkv.ctrler.config_store import (
     CURRENT,
     NEXT,
@@ -431,7 +431,7 @@ class ControllerService:
 
     async def _refuse(self, waiting: QueuedChange) -> None:
         """Cancel a change that has not begun. The outcome is recorded, since the client may ask the next leader."""
-        why, reply = f"it {WAS_CANCELLED} before it began", error(Code.MAYBE, REPLACED)
+        why, reply = cancelled_text("it", " before it began"), error(Code.MAYBE, REPLACED)
         self._queue.remove(waiting)
         self._cancelled.append(waiting)
         try:

@@ -10,6 +10,7 @@ from math import inf
 import trio
 
 from shardkv.codes import Code
+from shardkv.ctrler.fan_out import for_all
 from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup, held_shards
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, StoredChange
 from shardkv.errors import KvError, Unavailable
@@ -53,9 +54,7 @@ class ShardSizes:
             return -1 - move.shard if status is not None and status.state == "frozen" else move.shard
 
         with trio.move_on_after(2 * ANSWER_S):
-            async with trio.open_nursery() as nursery:
-                for source in {move.source.gid: move.source for move in moves if move.source is not None}.values():
-                    nursery.start_soon(ask, source)
+            await for_all({move.source.gid: move.source for move in moves if move.source is not None}.values(), ask)
         return sorted(moves, key=place)
 
     async def _ask(self, group: ShardGroup) -> list[ShardStatus]:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from shardkv.ctrler.config_store import TOKENS, pack_grants, unpack_grants
 from shardkv.ctrler.records import Records
-from shardkv.errors import Maybe, NoKey, Refused, VersionMismatch
+from shardkv.errors import Refused
 from shardkv.peer.tokens import TOKENS_MAX, Grant
 
 
@@ -18,14 +18,12 @@ async def read_tokens(records: Records) -> tuple[Grant, ...]:
 
 async def change_tokens(records: Records, change: Callable[[dict[str, Grant]], None]) -> None:
     """Let `change` edit the tokens, which are by name, and store the result. It may raise `Refused`."""
-    while True:
-        value, version = await records.get(TOKENS)
+
+    def changed(value: bytes | None) -> bytes:
         grants = {grant.name: grant for grant in (() if value is None else unpack_grants(value))}
         change(grants)
         if len(grants) > TOKENS_MAX:
             raise Refused(f"there are {TOKENS_MAX} tokens already")
-        try:
-            await records.store.put(TOKENS, pack_grants(grants.values()), version)
-            return
-        except (VersionMismatch, Maybe, NoKey):
-            continue
+        return pack_grants(grants.values())
+
+    await records.update(TOKENS, changed)

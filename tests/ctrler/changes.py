@@ -1,7 +1,8 @@
 """A change to any configuration, as the labs make it. The product only joins, leaves and moves."""
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.controller import Controller, _num_of
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.records import num_of
 
 
 async def change_config_to(controller: Controller, new: ShardConfig, request: bytes = b"") -> bool:
@@ -13,5 +14,5 @@ async def change_config_to(controller: Controller, new: ShardConfig, request: by
     posted = await controller._post(state, new, request)
     if posted is None:
         return False
-    _num_of(await controller._finish(posted))
+    num_of(await controller._finish(posted))
     return True

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from shardkv.codes import Code
+from shardkv.ctrler.attempt import MOVES_AT_ONCE
 from shardkv.ctrler.config_store import Cancel
-from shardkv.ctrler.controller import MOVES_AT_ONCE
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.moves import LOSS_S
 from shardkv.protocol import Install, encode_command

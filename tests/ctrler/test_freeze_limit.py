@@ -53,7 +53,7 @@ def test_only_the_groups_of_a_frozen_shard_wait():
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_shard_that_is_frozen_already_moves_first(monkeypatch, seed):
-    monkeypatch.setattr("shardkv.ctrler.controller.MOVES_AT_ONCE", 1)
+    monkeypatch.setattr("shardkv.ctrler.attempt.MOVES_AT_ONCE", 1)
     begun, move = [], Mover.move
     monkeypatch.setattr(Mover, "move", lambda self, one: (begun.append(one.shard), move(self, one))[1])
 

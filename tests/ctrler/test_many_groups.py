@@ -9,8 +9,8 @@ import trio
 
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
+from shardkv.ctrler.attempt import MOVES_AT_ONCE
 from shardkv.ctrler.config_store import NEXT, pack_config, unpack_config
-from shardkv.ctrler.controller import MOVES_AT_ONCE
 from shardkv.ctrler.fan_out import TURNS, in_turns
 from shardkv.ctrler.first_change import refuse_a_past
 from shardkv.errors import Refused

@@ -443,8 +443,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.controller",
-                "        async with trio.open_nursery() as nursery:\n            for _ in moves:\n",
-                "        async with trio.open_nursery() as nursery:\n            nursery.cancel_scope.relative_deadline = 0.05\n            for _ in moves:\n",
+                "        stay = await self._move_shards(attempt, old, change)\n",
+                "        stay = set()\n        with trio.move_on_after(0.05):\n            stay = await self._move_shards(attempt, old, change)\n",
             ),
         ),
     ),
@@ -483,7 +483,7 @@ CONTROLLERS = (
         "a controller that waits for a silent group does not look whether its change was cancelled",
         (
             Edit(
-                "shardkv.ctrler.controller",
+                "shardkv.ctrler.running_change",
                 "        if change.cancelled != self._change.cancelled:\n",
                 "        if False:\n",
             ),
@@ -529,7 +529,7 @@ CONTROLLERS = (
     Mutant(
         "a-refusal-is-forgotten",
         "a change is refused, and a late repeat of its request is carried out",
-        (Edit("shardkv.ctrler.controller", "await self.refuse(request, str(error))", "pass"),),
+        (Edit("shardkv.ctrler.records", "await self.refuse(request, str(error))", "pass"),),
     ),
     Mutant(
         "a-dead-group-stops-the-cleaning",

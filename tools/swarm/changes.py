@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import WAS_CANCELLED
+from shardkv.ctrler.api import says_cancelled
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, Refused
 from shardkv.tools.sim.cluster import SimCluster, SimController
@@ -180,7 +180,7 @@ class Changer:
             else:
                 await changes.move(self.rng.randrange(len(config.shards)), self.rng.choice(inside))
         except KvError as error:
-            cancelled = WAS_CANCELLED in str(error)
+            cancelled = says_cancelled(str(error))
             self.count("change cancelled" if cancelled else f"change refused: {type(error).__name__}")
         else:
             self.count(kind)

@@ -1,0 +1,73 @@
+"""The record `next` while its shards move: has the change ended or been cancelled, and which INSTALLs may have been sent?"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+
+import trio
+
+from shardkv.ctrler.config_store import NEXT, pack_change
+from shardkv.ctrler.directory import GroupDirectory
+from shardkv.ctrler.groups import RetiredGroup, ShardGroup
+from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver
+from shardkv.ctrler.records import ConfigState, Records
+from shardkv.errors import Refused
+
+
+class RunningChange:
+    """The `StoredChange` that runs in `state`. `cancel` cancels it for a silent target, and may raise `Refused`."""
+
+    def __init__(
+        self, state: ConfigState, records: Records, directory: GroupDirectory, cancel: Callable[[], Awaitable[object]]
+    ) -> None:
+        assert state.running is not None, "no change runs"
+        self._records = records
+        self._directory = directory
+        self._cancel = cancel
+        self._state = state
+        self._change = state.running
+        self._asked: set[int] = set()
+        self._turn = trio.Lock()
+
+    def expect_installs(self, shards: Iterable[int]) -> None:
+        """These shards are probed. The next record names them, too."""
+        self._asked.update(shards)
+
+    async def _read(self) -> None:
+        """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since
+        the last read."""
+        state = await self._records.read_state()
+        change, num = state.running, self._change.config.num
+        if change is None or change.config.num != num:
+            raise ChangeOver(f"another controller has finished change {num}")
+        if change.cancelled != self._change.cancelled:
+            raise ChangeOutdated(f"change {num} was cancelled")
+        self._change, self._state = change, state
+
+    async def check(self, group: ShardGroup) -> None:
+        """See `StoredChange`."""
+        await self._read()
+        if isinstance(group, RetiredGroup):
+            return
+        if not set((await self._directory.addresses(group.gid)).values()) <= set(group.addresses):
+            raise ChangeOutdated(f"group {group.gid} has new addresses")
+
+    async def target_is_silent(self, shard: int) -> None:
+        """See `StoredChange`."""
+        await self._read()
+        if shard not in self._change.installs:
+            with suppress(Refused):
+                await self._cancel()
+            await self._read()
+
+    async def record_install(self, shard: int) -> None:
+        """See `StoredChange`. Shards that arrive while a record is written share the next one."""
+        self._asked.add(shard)
+        async with self._turn:
+            while shard not in self._change.installs:
+                change = self._change._replace(installs=self._change.installs | self._asked)
+                if version := await self._records.try_put(NEXT, pack_change(change), self._state.next_version):
+                    self._change, self._state = change, self._state._replace(next_version=version)
+                else:
+                    await self._read()
