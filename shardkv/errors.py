@@ -6,6 +6,8 @@ from __future__ import annotations
 class KvError(Exception):
     """The base of all exceptions that a client's call raises for its outcome."""
 
+    _refusal = ""  # why the servers turned the call away until its deadline, if they did
+
 
 class NoKey(KvError):
     """The key does not exist. Nothing was changed. A put raises this only if it names a version above 0."""

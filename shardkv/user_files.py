@@ -31,6 +31,10 @@ class BadText(ValueError):
     """The contents of a file cannot be used. The message does not name the file."""
 
 
+class BadLine(BadText):
+    """The message names the line."""
+
+
 # --- text ------------------------------------------------------------------------------------------------------------
 
 _MARKS = (
@@ -61,7 +65,7 @@ def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
             begun.append(part)
             length += len(part)
             if length > line_limit:
-                raise BadText(f"line {number} is longer than {line_limit:,} characters")
+                raise BadLine(f"line {number} is longer than {line_limit:,} characters")
     if length:
         yield "".join(begun)
 
@@ -73,7 +77,7 @@ def exact_lines(stream: BinaryIO, line_limit: int) -> Iterator[str]:
         if lines := io.StringIO(piece, newline="").readlines():  # the decoder never divides a CRLF
             lines[0] = rest + lines[0]
             if len(lines[0]) > line_limit:
-                raise BadText(f"line {number} is longer than {line_limit:,} characters")
+                raise BadLine(f"line {number} is longer than {line_limit:,} characters")
             rest = "" if lines[-1].endswith(("\n", "\r")) else lines.pop()
             number += len(lines)
             yield from lines
@@ -102,10 +106,10 @@ def _pieces(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator
             piece = decoder.decode(data, final=not data)
         except UnicodeDecodeError as error:
             line += _line_ends(error.object[: error.start].decode(encoding, "replace"))
-            raise BadText(f"not {encoding[:6].upper()} text in line {line}: save it as UTF-8") from error
+            raise BadLine(f"not {encoding[:6].upper()} text in line {line}: save it as UTF-8") from error
         if "\0" in piece:
             line += _line_ends(piece[: piece.index("\0")])
-            raise BadText(f"not text: line {line} has a zero byte")
+            raise BadLine(f"not text: line {line} has a zero byte")
         yield piece if size else piece.lstrip("\ufeff")
         if not data:
             return
@@ -203,7 +207,7 @@ def parse_toml(text: str) -> dict[str, Any]:
         dots = 0 if sign in ",=\n" else dots + (sign == ".")
         if depth > TOML_DEPTH or dots >= TOML_DEPTH:
             line = text.count("\n", 0, found.start()) + 1
-            raise BadText(f"line {line} is nested deeper than the limit of {TOML_DEPTH}")
+            raise BadLine(f"line {line} is nested deeper than the limit of {TOML_DEPTH}")
     try:
         return tomllib.loads(text)
     except ValueError as error:  # also for a number with thousands of digits

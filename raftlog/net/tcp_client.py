@@ -327,6 +327,8 @@ class _Connection:
         self.closed = False
         self.why = ""
         """Why it is closed."""
+        self.is_hung_up = False
+        """See `shardkv.raftlog.net.tcp_shared.Wire`."""
         self.is_resolving = False
         self.waits_for_dns = False
         """Timeouts begin after the lookup. This is for questions about one peer, which no other peer can answer."""

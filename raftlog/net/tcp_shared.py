@@ -101,6 +101,8 @@ class Wire:
         self.guests: dict[int, Guest] = {}
         self.why = ""
         """Why the connection has ended; "" while it is open."""
+        self.is_hung_up = False
+        """The reason is that the peer has closed it."""
         self.rest = bytearray()
         """What the socket has not taken yet. The loop sends it."""
         self.holder: dict[None, object] = {None: rpc}
@@ -158,7 +160,8 @@ class Wire:
             result = work(*args)
             self._is_torn = False
         except (OSError, trio.BrokenResourceError) as error:
-            self.why = f"{CLOSED if isinstance(error, ConnectionError) else 'the connection was lost'}: {error}"
+            self.is_hung_up = isinstance(error, ConnectionError)
+            self.why = f"{CLOSED if self.is_hung_up else 'the connection was lost'}: {error}"
             if isinstance(error, OSError) and error.errno is None:  # not of the socket, but of a signal handler
                 raise
         except CodecError as error:
@@ -195,7 +198,8 @@ class Wire:
         except BlockingIOError:
             return None
         if not data:
-            self.why = self.why or CLOSED
+            if not self.why:
+                self.is_hung_up, self.why = True, CLOSED
             return None
         if self._tls is not None:
             data = self._tls.unseal(data)
@@ -354,7 +358,7 @@ class SharedRpcClient(TcpRpcClient):
         if connection.stream is None:
             self._full_until[peer] = self.now() + FULL_S if self.wires.get(peer) else -inf
             return
-        if connection.why.startswith(CLOSED):  # a full peer closes spare connections, and leaves the last one
+        if connection.is_hung_up:  # a full peer closes spare connections, and leaves the last one
             return
         for wire in self.wires.get(peer, ()):  # if the link is silent, each would take seconds to find that out
             if not wire.holder and wire.take(self):
@@ -373,4 +377,5 @@ class SharedRpcClient(TcpRpcClient):
         finally:
             self.wires[wire.peer] = tuple(other for other in self.wires.get(wire.peer, ()) if other is not wire)
             wire.close()
+            connection.is_hung_up = wire.is_hung_up and not connection.closed
             connection.close(wire.why)

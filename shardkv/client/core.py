@@ -137,7 +137,7 @@ class ClientCore:
         with until:
             await finder.start()
             return await finder.read(method, args, ask_again_s, urgent=self._is_urgent, begun=begun)
-        raise Unavailable(finder.timeout_text(limit))
+        raise finder.timeout(limit)
 
     def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT, began: float | None = None) -> Awaitable[int]:
         """Do a command on one key. Its result is a version."""
@@ -198,7 +198,7 @@ class ClientCore:
                         answered = True
                         return write.finish(reply, decode)
             uncertain = write is not None and write.uncertain
-            raise (Maybe if uncertain else Unavailable)(finder.timeout_text(limit))
+            raise finder.timeout(limit, Maybe if uncertain else Unavailable)
         except Refused as refused:
             if write is not None and write.uncertain and not answered:
                 raise after_a_lost_reply(refused) from refused
@@ -224,7 +224,7 @@ class ClientCore:
         limit = self._deadline(deadline_s)
         with trio.move_on_after(float("inf") if limit is None else limit):
             return len((await self._router.config()).shards)
-        raise Unavailable(GroupFinder(self._router, 0).timeout_text(limit))
+        raise GroupFinder(self._router, 0).timeout(limit)
 
     async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
         """One page of one shard."""

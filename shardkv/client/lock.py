@@ -38,7 +38,7 @@ from shardkv import txn
 from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.client.group_caller import another_format
 from shardkv.client.loop import soon_here
-from shardkv.client.router import REFUSED, Router
+from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
 from shardkv.client.watch import LOOK_S, SILENT_S, Lookouts, Watch
@@ -456,8 +456,8 @@ class _Hold:
                     token = token if await self._prolong(token) else None
             except (Maybe, Unavailable) as error:
                 self._why, token = str(error).removesuffix(_ADVICE), None
-                if self.give_up_at == inf and self._why.startswith(REFUSED):
-                    self._client._router.tell(self._why.partition(": ")[2])
+                if self.give_up_at == inf and error._refusal:
+                    self._client._router.tell(error._refusal)
             if token and asked.age_s() < self._sure_s:
                 self.token, self._asked, self._place = token, asked, None
                 return

@@ -33,7 +33,7 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_S, Begun, GroupCaller, another_format, next_attempt_s
 from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
-from shardkv.errors import Maybe, Refused
+from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
@@ -135,8 +135,6 @@ TELL_S = (3.0, 60.0)
 """A call without a deadline has no error that could tell a refusal. So that is logged: after the first of these
 times, and again after the second."""
 
-REFUSED = "refused for"
-"""How the error of a call begins that was refused until its deadline."""
 UNSERVED = "no group serves its shard"
 
 
@@ -412,7 +410,7 @@ class GroupFinder:
     def __init__(self, router: Router, of: bytes | int) -> None:
         self.router = router
         self.shard = -1
-        self._why = self._refusal = ""
+        self._why = self._refusal = self._unserved = ""
         self._of = of
         self._failures = 0
         self._refusals = 0
@@ -445,10 +443,9 @@ class GroupFinder:
             if found is None:
                 found = self.router.group(self.shard, ahead=not ahead)
             if found is not None:
-                if self._why.startswith(UNSERVED):
-                    self._why = ""
+                self._unserved = ""
                 return found
-            self._why = self._why or self.router.why_unserved(self.shard)
+            self._unserved = self._unserved or self.router.why_unserved(self.shard)
             self._ask(check=True)
             await trio.sleep(RETRY_S)
 
@@ -527,14 +524,16 @@ class GroupFinder:
             self.router.forget(self.shard, group.gid)
         self.router.served(self.shard, group)
 
-    def timeout_text(self, deadline_s: float | None) -> str:
-        """The error's text at the deadline."""
-        why = self.router.refusal() if self.shard < 0 else self._why
+    def timeout(self, deadline_s: float | None, kind: type[KvError] = Unavailable) -> KvError:
+        """The error at the deadline."""
+        why = self.router.refusal() if self.shard < 0 else self._why or self._unserved
         if why and (self.shard < 0 or why == self._refusal):
-            return f"{REFUSED} {deadline_s} s: {why}"
+            error = kind(f"refused for {deadline_s} s: {why}")
+            error._refusal = why
+            return error
         if self.shard < 0:
             why = f"the controllers are silent: {self.router.why()}"
         elif not why:
             gid = self.router.owner(self.shard)
             why = f"group {gid} has not replied yet, or other calls of this client are before this one"
-        return f"no answer in {deadline_s} s: {why}"
+        return kind(f"no answer in {deadline_s} s: {why}")

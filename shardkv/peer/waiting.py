@@ -31,13 +31,16 @@ class Waiting:
         self._settings = settings
         self._on_event = on_event
         self.why = "its directory is empty"
+        self.heals = False
+        """The reason is that its group has not agreed to a new disk yet."""
         self.nonce = os.urandom(16)
         """By this it knows its own refusal."""
         self.had_shards: int | None = None
         """Of a controller: a group that has said so when it called (`shardkv.peer.standing`)."""
 
-    def because(self, why: str, *, is_empty: bool = True) -> None:
+    def because(self, why: str, *, is_empty: bool = True, heals: bool = False) -> None:
         """This is the reason now."""
+        self.heals = heals
         if (text := "its directory is empty: " * is_empty + why) != self.why:
             self.why = text
             self._on_event({"event": "trouble", "text": text})

@@ -106,7 +106,7 @@ class ClusterBackup:
                 while not await self._shard(finder, writer):
                     await trio.sleep(AGAIN_S)
             if self._patience.cancelled_caught:
-                why = self._why or finder.timeout_text(self._deadline_s)
+                why = self._why or finder.timeout(self._deadline_s)
                 gid = self._router.owner(shard)
                 way = f"; `{command('', without=gid)}` saves the other groups" if gid else ""
                 raise Unavailable(f"there is no backup, because shard {shard} cannot be read: {why}{way}")

@@ -226,6 +226,7 @@ class JudgedWorkload(Workload):
     def __init__(self, shape: KvShape | None = None, file: TextIO | None = None, model: Model | None = None) -> None:
         self.shape = shape or KvShape()
         self.verdict: Verdict | None = None
+        self._verdict_lines: list[str] = []
         """The checker's, after `judge`."""
         self._file = file
         self._model = model
@@ -261,7 +262,8 @@ class JudgedWorkload(Workload):
         wrong: list[str] = []
         if failed := [key.key.decode() for key in self.verdict.failed]:
             more = f" and {len(failed) - SHOWN} more" if len(failed) > SHOWN else ""
-            wrong += [str(self.verdict), f"wrong keys: {', '.join(failed[:SHOWN])}{more}"]
+            self._verdict_lines = [str(self.verdict), f"wrong keys: {', '.join(failed[:SHOWN])}{more}"]
+            wrong += self._verdict_lines
         if self._recorder.ops and not any(op.result == "ok" for op in self._recorder.ops):
             wrong.append("no operation was answered")
         return wrong

@@ -154,7 +154,7 @@ class _Run:
         findings += await self.workload.judge(self.client("judge", {}))
         if isinstance(self.workload, JudgedWorkload) and (verdict := self.workload.verdict) and verdict.failed:
             self.outcome._moments += moments_of(verdict, self.workload._answered_by)
-            self.timed.update(line for line in findings if line == str(verdict) or line.startswith("wrong keys: "))
+            self.timed.update(self.workload._verdict_lines)
         if self.bulk is not None:
             self.outcome.bulk_bytes = self.bulk.written_bytes
             findings += await self.bulk.judge(self.client("bulk judge", {}))

@@ -26,7 +26,6 @@ configuration.
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -196,6 +195,18 @@ def _verify(folder: Path, outcome: DemoResult, tell: Tell) -> None:
     tell(f"inspect verify: {len(directories)} directories, " + ("fine" if not wrong else "FINDINGS"))
 
 
+class _Kill(str):
+    """The line that tells of a kill."""
+
+    peer: str
+
+
+def _kill(peer: str, more: str) -> _Kill:
+    line = _Kill(f"kill -9 {peer}{more}")
+    line.peer = peer
+    return line
+
+
 def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], problems: Sequence[str] = ()) -> None:
     """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
     with their times in unix ms. It has passed if there are no `problems`."""
@@ -204,10 +215,10 @@ def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], proble
     found = events(traces)
     for time_ms, line in told:
         found.append(Event(time_ms, "clients", 0, "client", 0, line))
-        if killed := re.match(r"kill -9 ([\w-]+)", line):  # the disks show only the last sign of life
+        if isinstance(line, _Kill):  # the disks show only the last sign of life
             text = "is killed by the test (kill -9)"
-            if not place_crash(found, killed[1], time_ms, text):  # a kvsrv keeps no journal
-                found.append(Event(time_ms, killed[1], 0, "crash", 0, text))
+            if not place_crash(found, line.peer, time_ms, text):  # a kvsrv keeps no journal
+                found.append(Event(time_ms, line.peer, 0, "crash", 0, text))
     page = verdict_page(verdict, traces, sorted(found, key=lambda event: event.time_ms))
     word = "FAILED" if problems else "Passed"
     page = replace(
@@ -316,7 +327,7 @@ async def _raft_scenario(at: DemoRun) -> None:
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await cluster.kill(victim)
     outcome.killed = victim
-    tell(f"kill -9 {victim}, " + ("which led the controllers" if victim == leader else "a follower of the controllers"))
+    tell(_kill(victim, ", which led the controllers" if victim == leader else ", a follower of the controllers"))
     await join_and_leave(at)
     await ready.until_now(at, last_count)
     await _recover(at, victim)
@@ -342,7 +353,7 @@ async def _recover(at: DemoRun, victim: str) -> None:
     others = [n for n in cluster.running(0) if n != victim]
     for other in others[: (at.outcome.peers - 1) // 2]:
         await cluster.kill(other)
-        tell(f"kill -9 {other}: now {victim} is needed for the quorum")
+        tell(_kill(other, f": now {victim} is needed for the quorum"))
     await at.ctl.query(deadline_s=20)
     if await at.ctl.join({1: list(cluster.addresses(1).values())}) != num + 1:
         raise DemoFailed("the change after the recovery is not the next configuration")
@@ -400,7 +411,7 @@ async def _kvsrv_scenario(at: DemoRun) -> None:
     await cluster.kill(victim)
     outcome.killed = victim
     dead = await trio.to_thread.run_sync(peer_info, cluster.folder / victim)
-    tell(f"kill -9 {victim}: the only config store; the join waits")
+    tell(_kill(victim, ": the only config store; the join waits"))
 
     async def come_back() -> None:
         await trio.sleep(KVSRV_DOWN_S)

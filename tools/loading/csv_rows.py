@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from shardkv.tools.common.json_rows import from_base64
 from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow
-from shardkv.user_files import BadText, without_secrets
+from shardkv.user_files import BadLine, BadText, without_secrets
 
 DELIMITERS = ",;\t|"
 HEADER_LINES = 20
@@ -67,9 +67,9 @@ def csv_rows(lines: Iterator[str], first: int, columns: Columns, note: Callable[
             line = below + reader.line_num
     except csv.Error as error:
         raise BadText(f'line {line}: unbalanced quotes ({error}); inside a quoted field, write " as ""') from None
+    except BadLine:  # it is from `lines`, which reads ahead
+        raise
     except BadText as error:
-        if " line " in f" {error}":  # it is from `lines`, which reads ahead
-            raise
         raise BadText(f"line {line}: {error}") from None
 
 

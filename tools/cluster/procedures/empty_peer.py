@@ -68,6 +68,10 @@ class _Wait(Exception):
     """Why the peer gets no disk now."""
 
 
+class _Heals(_Wait):
+    """Its group has not agreed yet."""
+
+
 async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], stop: trio.Event) -> bool:
     """Give an empty peer its disk as soon as it may have one. False if `stop` was set before. Raises `CannotListen`,
     `OSError` and `StoreError`."""
@@ -105,7 +109,7 @@ async def wait_for_disk(
                         break
                 waiting.because(FILLED, is_empty=False)
             except (_Wait, ClusterError, CallFailed) as why:
-                waiting.because(str(why))
+                waiting.because(str(why), heals=isinstance(why, _Heals))
             await trio.sleep(AGAIN_S)
         ports.cancel_scope.cancel()
     return disk
@@ -225,12 +229,12 @@ async def _join(rpc: RpcClient, settings: PeerSettings, group: GroupMembers) -> 
 async def _heal(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
     present = await with_present_members(rpc, settings, settings.controllers)
     _require_usable(settings, present.incarnation)
-    if HEALS not in waiting.why:  # or the log would get two lines for each try
-        waiting.because(HEALS)
+    if not waiting.heals:  # or the log would get two lines for each try
+        waiting.because(HEALS, heals=True)
     try:
         agreed, at = await agreed_disk(rpc, present, settings.controllers, HEAL_S, lambda line: None)
     except ClusterError as why:
-        raise _Wait(f"{HEALS}. So far {why}") from None
+        raise _Heals(f"{HEALS}. So far {why}") from None
     return replace(settings, incarnations={**settings.incarnations, settings.peer: agreed.incarnation}), at
 
 
