@@ -179,8 +179,13 @@ def find_end(data: bytes, at: int, items_max: int) -> int:
             missing += (argument, 2 * argument, 1)[major - 4]
             has_map = has_map or major == 5
         if seen + missing > items_max:
-            raise CodecError(f"a value of more than {items_max} items")
+            raise CodecError(too_many_items(items_max))
     return at
+
+
+def too_many_items(items_max: int) -> str:
+    """The reason for refusing such a value. The Redis port looks for it in other peers' replies, so the words stay."""
+    return f"a value of more than {items_max} items"
 
 
 def loads(data: bytes, items_max: int | None = None) -> Any:

@@ -27,6 +27,7 @@ from shardkv.raftlog.state import CoreState, Leader, Progress
 from shardkv.raftlog.types import (
     MAX_VOTERS,
     NEEDS_UPGRADE,
+    TOO_FEW,
     LogId,
     Member,
     Membership,
@@ -146,8 +147,8 @@ def majority_lacking(state: CoreState, leader: Leader, peer: PeerId, context: in
     if 2 * len(silent) < len(staying):
         return ""
     return (
-        f"without peer {peer}, only {len(staying) - len(silent)} of {len(staying)} voters would work, which is no "
-        f"majority: first start or remove peer {', '.join(map(str, silent))}"
+        f"without peer {peer}, only {len(staying) - len(silent)} of {len(staying)} voters would work, which is "
+        f"{TOO_FEW}: first start or remove peer {', '.join(map(str, silent))}"
     )
 
 

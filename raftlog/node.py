@@ -193,6 +193,9 @@ LAST = durable_step("last", "the last lines of a stopping peer's journal")
 class StorageStalled(StoreError):
     """A save took longer than `storage_stall_s`."""
 
+    WORDS = "a save took longer than"
+    """`shardkv chaos` looks for these in the last words of a peer."""
+
 
 def _check_levels(message: Message) -> None:
     """Raise `UnknownLevel` if the message brings something that this program must not store."""
@@ -634,7 +637,7 @@ class Node:
                 self._carry_out_all()
         self._reads.work(long=timed)
         if core.state.stalled:
-            self.fatal(StorageStalled(f"a save took longer than {core.state.config.storage_stall_s} s"))
+            self.fatal(StorageStalled(f"{StorageStalled.WORDS} {core.state.config.storage_stall_s} s"))
         self._look_at_role()
         self._look_at_time()
         self.maintenance.work()

@@ -67,7 +67,7 @@ from shardkv.raftlog.storage import (
     write_journal,
     write_reset,
 )
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, InitialState, LogId, Membership, Mode
+from shardkv.raftlog.types import REPAIRED, ZERO, Entry, EntryKind, HardState, InitialState, LogId, Membership, Mode
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.stamp import PLAIN_VERSION, raise_stamp
@@ -106,7 +106,7 @@ def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
         wtxn.put("meta", b"boot", dumps(boot))
         carry_clock(wtxn, boot)
         write_hard(wtxn, hard)
-        told = [JournalRecord(time_ms, boot, f"repaired: {note:.200}", hard.term, None) for note in notes]
+        told = [JournalRecord(time_ms, boot, f"{REPAIRED}{note:.200}", hard.term, None) for note in notes]
         write_journal(wtxn, [*alive, JournalRecord(time_ms, boot, "start", hard.term, None), *told])
         START.commit.reach()
     START.done.reach()

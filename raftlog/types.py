@@ -238,7 +238,12 @@ class ReplacementRefused:
 
 NEEDS_UPGRADE = f"a group changes its members from level {features.MEMBER_CHANGES} on: run `shardkv upgrade` first"
 
-NO_MAJORITY = "no majority without peer"
+REPAIRED = "repaired: "
+"""How the name of a repair begins in a journal. It is on disk."""
+
+TOO_FEW = "no majority"
+"""In each refusal of a change of members for which too few peers work."""
+NO_MAJORITY = f"{TOO_FEW} without peer"
 """In a refusal: the other peers are too few, so it is useless to ask again. The reply to PEER_REPLACE has only the text,
 so these words are a part of the protocol."""
 

@@ -89,6 +89,7 @@ ERROR_FIELDS: dict[Code, int] = {
 
 WOULD_HAVE = " would have "
 """In the text of TOO_LARGE if a step would make a value too long. Logs and sessions have these words, so they stay."""
+_UNKNOWN_METHOD = "unknown method"
 
 
 def error(code: Code, *fields: Any) -> list[Any]:
@@ -101,3 +102,13 @@ def bad_request(problem: BaseException) -> list[Any]:
     """The reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the reason."""
     codes: dict[type, Code] = {TooLarge: Code.TOO_LARGE, KeysInSeveralShards: Code.SEVERAL_SHARDS}
     return error(codes.get(type(problem), Code.BAD_REQUEST), str(problem)[:MAX_REASON_CHARS])
+
+
+def unknown_method(method: object) -> list[Any]:
+    """The reply to a method that this peer lacks. Callers know an older peer by these words, so they stay."""
+    return error(Code.BAD_REQUEST, f"{_UNKNOWN_METHOD} {method!r:.40}")
+
+
+def is_unknown_method(why: str) -> bool:
+    """Whether this is the reason in that reply."""
+    return _UNKNOWN_METHOD in why

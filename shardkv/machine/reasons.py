@@ -58,6 +58,11 @@ def in_words(reply: list[Any]) -> list[Any]:
     return [reply[0], _WORDS[reason][1].format(*details), *reply[2:]]
 
 
+def is_overflow(why: str) -> bool:
+    """Whether these are the words of `Reason.SUM`."""
+    return why.endswith(_WORDS[Reason.SUM][1].partition("}")[2])
+
+
 def worded(reply: bytes) -> bytes:
     """The same for an encoded reply. Its second byte is its code, so nearly none is decoded."""
     return dumps(in_words(loads_stored(reply))) if reply[1:2] in _ENCODED_CODES else reply

@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from shardkv.codes import Code, bad_request, error
+from shardkv.codes import Code, bad_request, error, unknown_method
 from shardkv.errors import Refused
 from shardkv.failures import Log, contain
 from shardkv.methods import Methods, Row
@@ -120,7 +120,7 @@ class Call:
 
 def refuse_unknown(request: Request | Call) -> None:
     """Refuse a method that this peer does not have."""
-    request.reply(error(Code.BAD_REQUEST, f"unknown method {request.method!r:.40}"))
+    request.reply(unknown_method(request.method))
 
 
 class Checker:

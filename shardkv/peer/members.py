@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.codes import Code
+from shardkv.codes import Code, is_unknown_method
 from shardkv.errors import Refused, Unavailable
 from shardkv.limits import checked_int
 from shardkv.peer.settings import PeerSettings
@@ -133,7 +133,7 @@ async def change_members(
     if code_in(reply) is Code.OK:
         with suppress(CodecError):
             return unpack_log_id(array(reply, 2)[1])
-    raise Refused(NEEDS_UPGRADE if "unknown method" in reason_in(reply) else reason_in(reply))
+    raise Refused(NEEDS_UPGRADE if is_unknown_method(reason_in(reply)) else reason_in(reply))
 
 
 async def admit_first_disk(settings: PeerSettings) -> LogId:

@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 
 from shardkv.errors import KvError, Maybe, NotANumber, Refused, SeveralShards, Unavailable
 from shardkv.limits import COMMAND_ITEMS, MAX_STEPS
+from shardkv.machine.reasons import is_overflow
 from shardkv.protocol import Method, Put, SetStep, Step, Transact
+from shardkv.raftlog.codec import too_many_items
 from shardkv.raftlog.net.access import Role
 from shardkv.replies import StepResult, TxnOutcome
 
@@ -42,11 +44,11 @@ def error_of(error: KvError) -> RedisError:
             return RedisError(f"MAYBE the write may have taken effect, or may still do so: {error}")
         case Unavailable():
             return RedisError(f"CLUSTERDOWN nothing was done: {error}")
-        case NotANumber() if str(error).endswith("would not fit into 64 bits"):
+        case NotANumber() if is_overflow(str(error)):
             return RedisError("ERR increment or decrement would overflow")
         case NotANumber():
             return RedisError(NOT_AN_INTEGER)
-        case Refused() if str(error).endswith(f"more than {COMMAND_ITEMS} items"):
+        case Refused() if str(error).endswith(too_many_items(COMMAND_ITEMS)):
             return RedisError("ERR too many commands with a condition for one transaction: 200 always fit")
         case SeveralShards():
             return RedisError("CROSSSLOT Keys in request don't hash to the same slot")

@@ -19,7 +19,7 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
 from shardkv.client.rest import Rest
 from shardkv.client.router import GroupFinder, Router
-from shardkv.codes import Code
+from shardkv.codes import Code, is_unknown_method
 from shardkv.errors import Refused, Unavailable, leaves
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.methods import TICKET_BYTES
@@ -235,6 +235,6 @@ class ClusterBackup:
 
 
 def _refusal(shard: int, reply: Reply) -> Refused:
-    if reply.code is Code.BAD_REQUEST and "unknown method" in reason_of(reply):
+    if reply.code is Code.BAD_REQUEST and is_unknown_method(reason_of(reply)):
         return Refused(f"the leader of shard {shard} runs a version without backups: see `shardkv upgrade --help`")
     return Refused(f"shard {shard} cannot be read: {reason_of(reply)}")

@@ -16,6 +16,7 @@ import trio
 from shardkv.errors import Refused
 from shardkv.places import RUN_FOLDER, peer_name, settings_file, split_name
 from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.rollback import FORKED
 from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
@@ -34,8 +35,6 @@ BEHIND = 500
 """A peer that is more entries behind than this has not caught up yet."""
 DEFECT, STORAGE = 1, 3
 """The exit codes for an internal error, and for a disk that cannot be used."""
-STALLED = "took longer than"
-"""A part of the last message of a peer whose disk hung. That can also happen because the machine is very busy."""
 
 
 class ChaosCluster(LocalCluster):
@@ -208,7 +207,7 @@ async def open_cluster(
 def _arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
-        if code == STORAGE and STALLED in member.process.last_words():
+        if code == STORAGE and StorageStalled.WORDS in member.process.last_words():
             arena.measured("peers ended since a disk hung", 1)  # they must do this, also if only the machine is slow
             return False
         return code == DEFECT or not expected

@@ -27,6 +27,7 @@ from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.common.failure import USAGE, fail
+from shardkv.tools.common.recovery_text import backup_source, peer_source
 from shardkv.tools.inspect.ask.beside import heading_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -79,10 +80,10 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
         for shard, record in records.items()
         if record.state in (State.SERVING, State.FROZEN)
     }
-    name, (term, index) = peer_name(gid, peer), player.at
+    name = peer_name(gid, peer)
     when = f", whose last entry is from {utc_text(time_ms)}" if time_ms else ""
     return Source(
-        f"{name} up to entry {term}:{index}",
+        peer_source(gid, peer, player.at),
         f"writes that never reached {name}{when}",
         shards,
         max(max(record.num, number_in(record.changes)) for record in records.values()),
@@ -179,7 +180,7 @@ def _backup(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[]
     alike = header.shards == cluster.shards
     shards = [shard for shard in range(cluster.shards) if not (alike and shard in header.missing)]
     return Source(
-        f"the backup of {header.begun}" + ", of ANOTHER cluster or a folder" * (not own),
+        backup_source(header.began_ms) + ", of ANOTHER cluster or a folder" * (not own),
         "all writes since that backup" + ", and the KEYS THAT IT LEAVES OUT" * bool(header.missing and not alike),
         {shard: ShardCopy(changes[shard] if own else -1) for shard in shards},
         max(header.num, number_in(totals.changes)),

@@ -32,13 +32,14 @@ from shardkv.peer.replica import wall_ms
 from shardkv.replies import Holdings
 from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, number_for
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
+from shardkv.tools.common.recovery_text import NO_COPY, part
 from shardkv.tools.recovery.copies import ShardCopy, Source, number_in
 
 DEADLINE_S = 60.0
 """How long a recovery may get no further."""
 LOOK_S = 0.1
 
-EMPTY = Source("no copy: they begin empty", "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
+EMPTY = Source(NO_COPY, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
 
 
 @dataclass
@@ -62,14 +63,12 @@ class Plan:
         return [(source, [shard for shard, its in self.sources.items() if its is source]) for source in used]
 
     def lines(self) -> list[tuple[str, str]]:
-        """For people: what comes from where, and what may be lost by that."""
-        found = [(f"{listed('shard', shards)} from {one.name}", one.loss) for one, shards in self.by_source()]
+        """What comes from where, as the controllers store it, and for people what may be lost by that."""
+        found = [(part(shards, one.name), one.loss) for one, shards in self.by_source()]
         kept = self.held | self.back
         for gid in sorted(set(kept.values())) if self.posted is None else ():
             shards = [shard for shard, holder in kept.items() if holder == gid]
-            found.append(
-                (f"{listed('shard', shards)} from group {gid}", "writes since they began to move away from it")
-            )
+            found.append((part(shards, f"group {gid}"), "writes since they began to move away from it"))
         return found
 
 

@@ -20,7 +20,7 @@ from shardkv.raftlog import features
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.messages import Envelope, RequestVote
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.types import Membership
+from shardkv.raftlog.types import TOO_FEW, Membership
 from shardkv.replies import code_in, reason_in
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE
@@ -132,7 +132,7 @@ class MemberChanges:
     async def _remove(self, peer: int) -> None:
         """Faults may leave too few voters for a while."""
         while code_in(reply := await self._ask(Method.PEER_REMOVE, peer)) is not Code.OK:
-            if "no majority" not in reason_in(reply):
+            if TOO_FEW not in reason_in(reply):
                 raise MembersBroken(f"group {self._group._gid} does not remove peer {peer}: {reason_in(reply)}")
             await trio.sleep(0.1)
         self._members.discard(peer)

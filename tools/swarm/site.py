@@ -22,7 +22,7 @@ from shardkv.places import peer_name
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.storage import SlotReadTxn, read_slot
-from shardkv.raftlog.types import LEVEL, Member, Membership
+from shardkv.raftlog.types import LEVEL, TOO_FEW, Member, Membership
 from shardkv.replies import code_in, reason_in
 from shardkv.store.engine import CannotOpen
 from shardkv.store.memory_engine import MemoryEngine
@@ -131,7 +131,7 @@ class Site:
             reply = await caller.call(method, list(args), deadline_s=None, late_s=1.0)
             if code_in(reply) is Code.OK:
                 return reply
-            if "no majority" not in reason_in(reply):
+            if TOO_FEW not in reason_in(reply):
                 raise MembersBroken(f"group {group._gid} refuses {method.name} {args}: {reason_in(reply)}")
             await trio.sleep(0.1)
 

@@ -113,6 +113,7 @@ BAD = {
     "line 4 has the same key as line 2": CSV + "007,2\n",
     "not UTF-8 text in line 4": (CSV + "a,\udce9\n").replace("\n", "\r"),
     "line 2: expires_ms must be": "key,value,expires_ms\na,1,1.8E+12\n",
+    "line 2: expires_ms .* not .see line 9": "key,value,expires_ms\na,1,see line 9\n",
     "line 2: expires_ms 1800000000 looks like seconds": "key,value,expires_ms\na,1,1800000000\n",
     "line 1: a JSON array": '[{"key": "a", "value": "1"}]',
     "line 3: each line must be one object": JSON + '[["key", "a"], ["value", "1"]]',

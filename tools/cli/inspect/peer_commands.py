@@ -26,6 +26,7 @@ from shardkv.tools.common.failure import NEGATIVE, warn
 from shardkv.tools.inspect.ask.beside import AtHand, first_kept
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.phrases import is_token_or_operator
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, safe
 
@@ -276,7 +277,7 @@ def _cluster_log(found: list[Path], gid: int | None, form: str, wanted: Row, cou
             counts[row["kind"]] += 1
             if form == "table":
                 for operation in row.get("operations", ()):
-                    if "token " not in operation["by"] and operation["by"] != "the operator":
+                    if not is_token_or_operator(operation["by"]):
                         del operation["by"]  # it would be the same on most lines
                 yield screen.text(table.lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}"))
             elif form != "count":

@@ -23,6 +23,7 @@ from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
 from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.ask.scope import is_folder, scope_of
 from shardkv.tools.inspect.judge.key_history import key_history, what_concerns_the_key
+from shardkv.tools.inspect.phrases import STORED_STATE
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
@@ -445,6 +446,6 @@ def _replay_text(row: Row, complete: bool) -> str:
     else:
         how = "by its hash" if row["compared"] == "hash" else "row by row"
         lines.append(f"compared with {stored}, {how}: {'it differs' if row['findings'] else 'equal'}")
-        if row["start"].startswith("the stored state"):
+        if row["start"].startswith(STORED_STATE):
             lines.append("the log was not checked: that needs an export of an earlier index (--export)")
     return "\n".join([*lines, *(f"FINDING: {finding}" for finding in row["findings"])])

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.phrases import token_words
 from shardkv.tools.inspect.words import Row, key_meant
 
 
@@ -50,8 +51,8 @@ def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistor
     for row in rows:
         fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
         row |= {"peer": head["peer"], "committed": fate == "yes", "fate": fate}
-        if (token := row.get("token")) and row["by"].endswith(f"id {token}") and token in peer.token_names:
-            row["by"] = f"token {peer.token_names[token]}"
+        if (token := row.get("token")) and row["by"] == token_words(token) and token in peer.token_names:
+            row["by"] = token_words(token, peer.token_names[token])
     now = None
     if not question.in_hex and key_meant(question.key) != question.key:
         options["exact"] = True

@@ -10,23 +10,21 @@ committed, so a group without an accident has lost nothing, whatever its peers l
 
 from __future__ import annotations
 
-import re
 import sqlite3
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from functools import cached_property
 from itertools import groupby
 from pathlib import Path
 
 from shardkv.places import peer_name
-from shardkv.raftlog.types import LogId
 from shardkv.shard_copy import continues, first_count
 from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.common.recovery_text import may_have, source_of
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.gather import Progress, read_again, survey
 from shardkv.tools.inspect.ask.last_words import last_words, of_these_disks
@@ -44,13 +42,6 @@ from shardkv.tools.inspect.judge.member_check import sort_out
 from shardkv.tools.inspect.judge.peer_check import own_log, relapses
 from shardkv.tools.inspect.judge.shard_check import in_force
 from shardkv.tools.inspect.words import counted, named, quoted
-
-_SOURCE = re.compile(
-    r"shards? (?P<shards>[\d, ]+?)(?P<more> and \d+ more)? from "
-    r"(?:server-(?P<gid>\d+)-\d+ up to entry (?P<term>\d+):(?P<index>\d+)"
-    r"|the backup of (?P<time>[\d-]+ [\d:]+) UTC|(?P<empty>no copy))"
-)
-"""A part of what the controllers keep of a recovery (`shardkv.tools.recovery.recovery.Plan.lines`)."""
 
 
 @dataclass(frozen=True)
@@ -395,8 +386,7 @@ class _Search:
     def _recoveries(self, shard: int) -> Iterator[int]:
         """The counts of changes that recoveries may have given to a shard."""
         for kind, num, text in self.stage.repairs if self.stage else ():
-            parts = _SOURCE.finditer(text)
-            if kind == "recovery" and any(part["more"] or str(shard) in part["shards"].split(", ") for part in parts):
+            if kind == "recovery" and may_have(text, shard):
                 yield first_count(num)
 
     def _lacks(self, branch: Branch) -> bool:
@@ -412,21 +402,12 @@ class _Search:
         """The first recovery of the shard after this stretch, if its group was given up."""
         repairs = self.stage.repairs if self.stage and stretch.gid in self.retired else ()
         for _, num, text in (one for one in repairs if one[1] > stretch.end.num and not stretch.end.frozen):
-            parts = [part for part in _SOURCE.finditer(text) if str(stretch.shard) in part["shards"].split(", ")]
-            if not parts and " more from " in text:
-                parts = [part for part in _SOURCE.finditer(text) if part["more"] and text.count(" from ") == 1]
-                if not parts:
-                    return Origin(num)
-            for part in parts:
-                if part["time"]:
-                    return Origin(
-                        num, None, int(datetime.fromisoformat(part["time"]).replace(tzinfo=UTC).timestamp() * 1000)
-                    )
-                if part["empty"] or int(part["gid"]) != stretch.gid:
-                    return Origin(num, 0 if part["empty"] else None)
-                last = LogId(int(part["term"]), int(part["index"]))
-                there = [one for one in self.ledger.stretches if (one.gid, one.shard) == (stretch.gid, stretch.shard)]
-                return Origin(num, last.index, 0, any(self.logs[one.disk.place].shape.last == last for one in there))
+            if (taken := source_of(text, stretch.shard)) is None:
+                continue
+            if (last := taken.last) is None or taken.gid != stretch.gid:
+                return Origin(num, 0 if taken.is_empty else None, taken.backup_ms)
+            there = [one for one in self.ledger.stretches if (one.gid, one.shard) == (stretch.gid, stretch.shard)]
+            return Origin(num, last.index, 0, any(self.logs[one.disk.place].shape.last == last for one in there))
         return None
 
 

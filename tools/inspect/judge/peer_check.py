@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.places import log_file, peer_name, split_name
-from shardkv.raftlog.types import ZERO
+from shardkv.raftlog.types import REPAIRED, ZERO
 from shardkv.shell import command
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.inspect.ask.last_words import LastWords
@@ -326,7 +326,7 @@ def _journal(log: Log) -> Iterator[tuple[Kind, str]]:
     elif space:
         yield "no-space", f"it was short of disk space until {clock(space[-1].time_ms)}"
     for line in lines:
-        if line.name.startswith("repaired: "):
+        if line.name.startswith(REPAIRED):
             yield "repaired", f"at its last start it {line.name}"
         elif line.name == "went back in time":
             yield "went-back", f"at {clock(line.time_ms)} its leader showed it that it had gone back in time"

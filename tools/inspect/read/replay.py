@@ -40,6 +40,7 @@ from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.engine import FormatMismatch, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import prefix_stop
+from shardkv.tools.inspect.phrases import STORED_STATE
 from shardkv.tools.inspect.read.directory import NotThere, OpenPeer, View, open_peer
 from shardkv.tools.inspect.read.readable import indexes, readable_entries
 from shardkv.tools.inspect.read.shard_count import shard_count
@@ -309,7 +310,7 @@ def _from_stored(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
         with overlaid(view) as player:
             for entry in player.catch_up(view.log, to):
                 need_shards(peer, target.shards, entry)
-            yield _Reached(here, player, f"the stored state, as of index {stored.index}", stored.index)
+            yield _Reached(here, player, f"{STORED_STATE}, as of index {stored.index}", stored.index)
 
 
 def _summary(then: Moment, reached: _Reached, committed: int) -> Row:

@@ -11,13 +11,14 @@ from shardkv.peer.tokens import FILE, checked_grants
 from shardkv.raftlog import authors
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.net.access import token_id
+from shardkv.tools.inspect.phrases import OPERATOR, token_words
 
 _WORDS = {
     None: "unknown",
     authors.ANYBODY: "a caller without a token",
     authors.LEADER: "the leader itself",
     authors.PEER: "a peer",
-    authors.OPERATOR: "the operator",
+    authors.OPERATOR: OPERATOR,
 }
 
 
@@ -35,7 +36,7 @@ def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] 
     except OSError:
         changed_ns = 0
     name = _names(directory / FILE, changed_ns).get(token) or (earlier or {}).get(token.hex())
-    return f"token {name}" if name else f"a token with the id {token.hex()}"
+    return token_words(token.hex(), name)
 
 
 def without_verifiers(value: bytes) -> bytes:

@@ -53,7 +53,7 @@ from shardkv.raftlog.storage import (
     write_hard,
     write_journal,
 )
-from shardkv.raftlog.types import ZERO, HardState, LogId, Membership, Mode
+from shardkv.raftlog.types import REPAIRED, ZERO, HardState, LogId, Membership, Mode
 from shardkv.store.data_file import check_meta_pages, read_file_sizes
 from shardkv.store.directory import DATA_FILE, has_owner, inheriting_owner, sync_file
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
@@ -391,7 +391,7 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -
     boot = survey.boot or max((record.boot for record in read_journal(txn)), default=0)
     txn.put("meta", b"boot", dumps(boot))
     write_clock(txn, survey.clock, boot)
-    write_journal(txn, [JournalRecord(summary["time_ms"], boot, f"repaired: {plan.way}", plan.hard.term, None)])
+    write_journal(txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIRED}{plan.way}", plan.hard.term, None)])
 
 
 def _kept_state(half: Half) -> Iterator[Record]:

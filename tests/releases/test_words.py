@@ -1,0 +1,84 @@
+"""Text that releases send or store, and on which code acts. These are the words of 0.7.0: never change them."""
+
+import pytest
+
+from shardkv.client.session import failure_of
+from shardkv.codes import is_unknown_method, unknown_method
+from shardkv.failures import FAILED
+from shardkv.limits import COMMAND_ITEMS
+from shardkv.machine.reasons import Reason, impossible, in_words
+from shardkv.raftlog.codec import too_many_items
+from shardkv.raftlog.node import StorageStalled
+from shardkv.raftlog.types import NO_MAJORITY, REPAIRED, LogId
+from shardkv.redis.actions import error_of
+from shardkv.replies import decode_reply
+from shardkv.tools.common.recovery_text import NO_COPY, Taken, backup_source, may_have, part, peer_source, source_of
+from shardkv.tools.inspect.phrases import STORED_STATE, is_token_or_operator, token_words
+from shardkv.tools.inspect.read.token_names import token_name
+
+BACKUP_MS = 1_767_323_045_000
+MANY = "shards 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19 and 2 more from no copy: they begin empty"
+
+
+def test_the_reply_to_an_unknown_method():
+    assert unknown_method(99) == [12, "unknown method 99"]
+    assert is_unknown_method("unknown method 99") and not is_unknown_method("no operation: 99")
+
+
+@pytest.mark.parametrize(
+    ("written", "released", "told"),
+    [
+        (impossible(Reason.SUM, b"n"), [18, "b'n' would not fit into 64 bits"], "would overflow"),
+        (impossible(Reason.LONG_INTEGER, b"n"), [18, "b'n' is not an integer of 64 bits"], "or out of range"),
+        (impossible(Reason.VALUE, b"n", 2000000), [10, "b'n' would have 2000000 bytes"], "; at most 1048576"),
+        ([12, too_many_items(COMMAND_ITEMS)], [12, "a value of more than 4096 items"], "200 always fit"),
+    ],
+)
+def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, released, told):
+    assert in_words(written) == released
+    assert str(error_of(failure_of(decode_reply(released, 0)))).endswith(told)
+
+
+@pytest.mark.parametrize(
+    ("shards", "source", "released", "taken"),
+    [
+        (
+            [21, 0],
+            peer_source(1, 2, LogId(3, 17)),
+            "shards 0, 21 from server-1-2 up to entry 3:17",
+            Taken(1, LogId(3, 17)),
+        ),
+        (
+            [21],
+            backup_source(BACKUP_MS),
+            "shard 21 from the backup of 2026-01-02 03:04:05 UTC",
+            Taken(backup_ms=BACKUP_MS),
+        ),
+        (range(22), NO_COPY, MANY, Taken(is_empty=True)),
+        ([21], "group 2", "shard 21 from group 2", None),
+    ],
+)
+def test_the_sources_of_a_recovery(shards, source, released, taken):
+    assert part(shards, source) == released
+    assert (source_of(released, 21), may_have(released, 21)) == (taken, taken is not None)
+
+
+def test_a_recovery_from_several_sources_does_not_tell_that_of_an_unnamed_shard():
+    one = "shard 31 from server-1-2 up to entry 3:17"
+    found = [source_of(f"{MANY}; {one}", shard) for shard in (1, 21, 31)]
+    assert found == [Taken(is_empty=True), Taken(), Taken(1, LogId(3, 17))]
+    assert source_of(one, 1) is None and not may_have(one, 1)
+
+
+def test_the_senders_of_operations(tmp_path):
+    written = [token_words("", "shop"), *(token_name(token, tmp_path) for token in (bytes(8), b"admin", b""))]
+    assert written == ["token shop", "a token with the id 0000000000000000", "the operator", "a caller without a token"]
+    assert list(map(is_token_or_operator, written)) == [True, True, True, False]
+
+
+def test_the_words_that_writer_and_reader_take_from_one_name():
+    assert NO_MAJORITY == "no majority without peer"
+    assert REPAIRED == "repaired: "
+    assert STORED_STATE == "the stored state"
+    assert FAILED == "a bug has failed a request"
+    assert StorageStalled.WORDS == "a save took longer than"

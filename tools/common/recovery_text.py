@@ -1,0 +1,70 @@
+"""Where a recovery took each shard from: `shardkv recover` writes it, the controllers store it, `inspect lost` reads it.
+
+    shards 0, 2 from server-1-0 up to entry 3:17; shard 4 from the backup of 2026-01-02 03:04:05 UTC
+
+**The rule**: these words are on disk, so they never change. A part names at most 20 shards, and a long text is cut off.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Collection
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from shardkv.raftlog.types import LogId
+
+NO_COPY = "no copy: they begin empty"
+_FROM, _MORE, _NAMED = " from ", " more", 20
+_PART = re.compile(
+    r"shards? (?P<shards>[\d, ]+?)(?P<more> and \d+ more)? from "
+    r"(?:server-(?P<gid>\d+)-\d+ up to entry (?P<term>\d+):(?P<index>\d+)"
+    r"|the backup of (?P<time>[\d-]+ [\d:]+) UTC|(?P<empty>no copy))"
+)
+
+
+def peer_source(gid: int, peer: int, last: LogId) -> str:
+    """The name of a surviving peer's copy."""
+    return f"server-{gid}-{peer} up to entry {last.term}:{last.index}"
+
+
+def backup_source(began_ms: int) -> str:
+    """The name of a backup. More words may follow."""
+    return time.strftime("the backup of %Y-%m-%d %H:%M:%S UTC", time.gmtime(min(began_ms / 1000, 1e11)))
+
+
+def part(shards: Collection[int], source: str) -> str:
+    """These shards come from the source with this name."""
+    more = f" and {len(shards) - _NAMED}{_MORE}" * (len(shards) > _NAMED)
+    return f"shard{'s' * (len(shards) != 1)} {', '.join(map(str, sorted(shards)[:_NAMED]))}{more}{_FROM}{source}"
+
+
+class Taken(NamedTuple):
+    """A shard came from a log of group `gid` up to `last`, from a backup, or from no copy. With none of these, the text
+    does not tell."""
+
+    gid: int | None = None
+    last: LogId | None = None
+    backup_ms: int = 0
+    is_empty: bool = False
+
+
+def may_have(text: str, shard: int) -> bool:
+    """Whether the shard is among those that were recovered, or may be among the unnamed ones."""
+    return any(one["more"] or str(shard) in one["shards"].split(", ") for one in _PART.finditer(text))
+
+
+def source_of(text: str, shard: int) -> Taken | None:
+    """None if the shard was not recovered, or came from a living group."""
+    found = next((one for one in _PART.finditer(text) if str(shard) in one["shards"].split(", ")), None)
+    if found is None:
+        if _MORE + _FROM not in text:
+            return None
+        if text.count(_FROM) > 1 or (found := _PART.search(text)) is None:
+            return Taken()
+    if found["time"]:
+        return Taken(backup_ms=int(datetime.fromisoformat(found["time"]).replace(tzinfo=UTC).timestamp() * 1000))
+    if found["empty"]:
+        return Taken(is_empty=True)
+    return Taken(int(found["gid"]), LogId(int(found["term"]), int(found["index"])))
