@@ -48,10 +48,12 @@ def fails_softly(report: pytest.TestReport) -> bool:
 
 
 def _ending(raised: Any, report: pytest.TestReport) -> Ending:
-    from shardkv.tools.simnet.sweeps.sweep import Ending
+    from shardkv.tools.simnet.sweeps.sweep import Ending, is_timeout
 
     if raised is not None and raised.errisinstance(pytest.skip.Exception):
         return Ending(skipped=True)
     text = (str(report.longrepr) if raised is None else raised.exconly(tryshort=True)).strip() or "failed"
-    stops = text.startswith("Failed: Timeout")  # pytest-timeout strikes only once
-    return Ending(text.splitlines()[0], stops=stops, cause="" if raised is None else Ending.of(raised.value).cause)
+    if raised is None:
+        return Ending(text.splitlines()[0])
+    stops = is_timeout(raised.value)  # pytest-timeout strikes only once
+    return Ending.of(raised.value)._replace(error=text.splitlines()[0], stops=stops)

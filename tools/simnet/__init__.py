@@ -36,9 +36,9 @@ import sys
 if sys.platform != "linux":  # it stands in for calls and options that only Linux has
     raise ImportError(f"shardkv's simulated worlds need Linux, and this system is {sys.platform}")
 
+from shardkv.tools.simnet.base.current import HostCrashed as HostCrashed
 from shardkv.tools.simnet.base.current import NotSimulated as NotSimulated
 from shardkv.tools.simnet.host import Host as Host
-from shardkv.tools.simnet.host import HostCrashed as HostCrashed
 from shardkv.tools.simnet.network import LinkConditions as LinkConditions
 from shardkv.tools.simnet.network import Network as Network
 from shardkv.tools.simnet.world import World as World

@@ -18,8 +18,8 @@ import trio
 from outcome import Outcome, acapture
 
 from shardkv.tools.simnet.base import tasks
-from shardkv.tools.simnet.base.current import HOST, NotSimulated, playing, refuse
-from shardkv.tools.simnet.base.doubts import Doubts
+from shardkv.tools.simnet.base.current import HOST, HostCrashed, NotSimulated, playing, refuse
+from shardkv.tools.simnet.base.doubts import Doubt, Doubts
 from shardkv.tools.simnet.disk.model import SWEPT_VERSIONS, VERSIONS
 from shardkv.tools.simnet.files.folder import Folder
 from shardkv.tools.simnet.files.handles import Handles
@@ -74,10 +74,6 @@ class Claim:
 
         listens = isinstance(self.user, Listener) or isinstance(other.user, Listener)
         return both_set(socket.SO_REUSEPORT) or (not listens and both_set(socket.SO_REUSEADDR))
-
-
-class HostCrashed(Exception):
-    """The host went down before what it was asked to run had ended."""
 
 
 async def _called(program: Callable[..., Any], *args: Any) -> Any:
@@ -334,13 +330,13 @@ class Host:
                 self._world.note(f"the last file call of {self.name} was {call}, at {line}")
             self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
 
-    def _warn(self, doubts: Iterable[str]) -> None:
+    def _warn(self, doubts: Iterable[Doubt]) -> None:
         """The test may pass although the real program would fail."""
         __tracebackhide__ = True
-        for text in doubts:
+        for text, is_about_memory in doubts:
             if self._world.strict:
                 error = NotSimulated(text)
-                error._is_doubt = True
+                error._is_doubt, error._is_about_memory = True, is_about_memory
                 if playing.world is self._world:  # the test may catch it
                     self._world._fail(error)
                 raise error

@@ -15,11 +15,11 @@ from typing import Any
 
 import trio
 
-from shardkv.tools.simnet.base.current import NotSimulated, playing
+from shardkv.tools.simnet.base.current import HostCrashed, NotSimulated, playing
 from shardkv.tools.simnet.base.module_state import ModuleState
-from shardkv.tools.simnet.host import Host, HostCrashed
+from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.sweeps.play import Play
-from shardkv.tools.simnet.sweeps.sweep import RUNS, Ending, Sweep
+from shardkv.tools.simnet.sweeps.sweep import RUNS, Ending, Sweep, is_timeout
 from shardkv.tools.simnet.world import World
 
 SHOWN = 3
@@ -131,10 +131,10 @@ class _Test:
                 _keep(world, ending)
         except NotSimulated as error:
             if error._is_doubt:
-                if "is still there" in str(error):
+                if error._is_about_memory:
                     error.add_note("To tell the check what was acknowledged, use a list that is local to the test.")
                 error.add_note(NOT_STRICT)
-            elif "powercut" not in str(error):
+            elif not error._recommends_powercut:
                 error.add_note("`shardkv powercut` tests a real process, which may have threads and child processes.")
             raise
         finally:
@@ -211,7 +211,7 @@ async def _call(function: Callable[..., Any], *args: Any) -> Any:
 def _is_failure(error: BaseException) -> bool:
     """Not what ends the whole test: a skip, a timeout, an interrupt, or Hypothesis' `assume`."""
     if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`
-        return not str(error).startswith("Timeout")
+        return not is_timeout(error)
     return isinstance(error, Exception | SystemExit) and not type(error).__module__.startswith("hypothesis.")
 
 

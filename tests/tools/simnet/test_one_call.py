@@ -240,3 +240,12 @@ def test_it_works_under_hypothesis_and_xdist(tmp_path, temporary) -> None:
     assert "test_save: 6 of 6 points of program, all 13 disk states\n" in said
     assert "test_right: 3 sweeps, each of all points and disk states\n" in said
     assert [f"that folder: {kept}/" in said for kept in temporary.glob("world-*")] == [True]
+
+
+def test_a_failure_that_only_reads_like_a_timeout_is_explained() -> None:
+    def check(returned):
+        if not Path("a").exists() and returned:
+            pytest.fail("Timeout setting is lost")
+
+    with pytest.raises(AssertionError, match=r"(?s)fails after a power cut.*Timeout setting is lost"):
+        check_crashes(lambda: Path("a").write_text("1"), check=check)

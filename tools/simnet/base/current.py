@@ -64,6 +64,13 @@ class NotSimulated(RuntimeError):
 
     _is_doubt = False
     """In a world that is not strict, it would be only a warning."""
+    _is_about_memory = False
+    """The doubt is about what a program keeps in its modules."""
+    _recommends_powercut = False
+
+
+class HostCrashed(Exception):
+    """The host went down before what it was asked to run had ended."""
 
 
 class HostDown(BaseException):

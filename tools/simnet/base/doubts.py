@@ -4,10 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from shardkv.tools.simnet.base.module_state import ModuleState
 
 MOST_NAMED = 3
+
+
+class Doubt(NamedTuple):
+    """One reason."""
+
+    text: str
+    is_about_memory: bool = False
 
 
 @dataclass
@@ -33,29 +41,34 @@ class Doubts:
         old = self.unhandled.get(kind, new)
         self.unhandled[kind] = *min(old, new)[:2], old[2] + 1
 
-    def at_kill(self, host: str) -> Iterator[str]:
+    def at_kill(self, host: str) -> Iterator[Doubt]:
         """What is wrong when its programs end."""
         if names := self.modules.outlived():
-            yield (
+            yield Doubt(
                 f"{host} has gone down, but what its program keeps in {_some(names)} is still there: a real restart "
-                "would lose it, so keep it in an object that the program makes when it starts"
+                "would lose it, so keep it in an object that the program makes when it starts",
+                is_about_memory=True,
             )
 
-    def at_crash(self, host: str) -> Iterator[str]:
+    def at_crash(self, host: str) -> Iterator[Doubt]:
         """What is wrong when its power fails."""
         files, databases = sorted(self.not_told), list(self.unsynced)
         self.not_told.clear()
         self.unsynced.clear()
         if files:
-            yield f"{host} has written to {_some(files)}, outside of its folder: a crash loses nothing there"
+            yield Doubt(f"{host} has written to {_some(files)}, outside of its folder: a crash loses nothing there")
         if databases:
-            yield f"{host} has used the database {_some(databases)}: a real crash may lose commits, and this one does not"
+            yield Doubt(
+                f"{host} has used the database {_some(databases)}: a real crash may lose commits, and this one does not"
+            )
         yield from self.at_kill(host)
 
-    def at_end(self, host: str) -> Iterator[str]:
+    def at_end(self, host: str) -> Iterator[Doubt]:
         """What is wrong when the world ends."""
         for path, other in list(self.shared.items())[:1]:
-            yield f"{host} has used {path}, which {other} has written, outside of its folder: real hosts share no files"
+            yield Doubt(
+                f"{host} has used {path}, which {other} has written, outside of its folder: real hosts share no files"
+            )
 
     def report(self, host: str) -> Iterator[str]:
         """Lines for the report of a failure."""

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shardkv.tools.simnet.base.doubts import Doubt
 from shardkv.tools.simnet.base.standins import answers_for
 from shardkv.tools.simnet.files.places import place_of
 
@@ -57,12 +58,11 @@ def looks_at(host: Host, path: Any, folder_fd: int | None = None, *, lists: bool
     if name != "." and os.path.lexists(whole) and whole not in known.of_the_test:  # it may hold the expected result
         play.gaps.add(f"{name!r} of {owner}, where the test reads {name!r} of its own current folder")
         return
-    host._warn(
-        [
-            f"the test looks for {name!r} in its own current folder, where the files of {owner} are not: "
-            f"use `host.folder / {name!r}`, or put the check inside `with contextlib.chdir(host.folder):`"
-        ]
+    text = (
+        f"the test looks for {name!r} in its own current folder, where the files of {owner} are not: "
+        f"use `host.folder / {name!r}`, or put the check inside `with contextlib.chdir(host.folder):`"
     )
+    host._warn([Doubt(text)])
 
 
 def _asks(host: Host, call: Callable[..., Any], path: Any, *args: Any, **options: Any) -> Any:

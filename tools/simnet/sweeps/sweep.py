@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from shardkv.tools.simnet.base.current import HostCrashed
 from shardkv.tools.simnet.base.own_code import is_installed, is_tool
 from shardkv.tools.simnet.base.seeds import sub_rng
 from shardkv.tools.simnet.disk.model import LOSSES
@@ -28,6 +29,12 @@ UNCAUGHT = (
 )
 
 
+def is_timeout(error: BaseException) -> bool:
+    """Whether pytest-timeout has raised this. It has no class of its own, but calls `pytest.fail`."""
+    innermost = list(traceback.walk_tb(error.__traceback__))[-2:]
+    return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in innermost)
+
+
 class Ending(NamedTuple):
     """How a run has ended. Without an `error` and not `skipped`, it has passed."""
 
@@ -37,6 +44,8 @@ class Ending(NamedTuple):
     """No further run must begin."""
     cause: str = ""
     """Equal for errors of one class from one line of the user's code."""
+    is_uncaught_crash: bool = False
+    """The test has not expected the crash at all."""
 
     @classmethod
     def of(cls, error: BaseException) -> Ending:
@@ -48,12 +57,8 @@ class Ending(NamedTuple):
             file = frame.f_code.co_filename
             if not is_tool(frame.f_globals.get("__name__") or "", file) and not is_installed(file):
                 place = f"{file}:{line}"
-        return cls(": ".join([name, *str(error).strip().splitlines()[:1]]), cause=f"{name} {place}")
-
-    @property
-    def is_uncaught_crash(self) -> bool:
-        """Whether the test has not expected the crash at all."""
-        return self.cause.startswith("HostCrashed ")
+        text = ": ".join([name, *str(error).strip().splitlines()[:1]])
+        return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed))
 
 
 class Cause(NamedTuple):
