@@ -30,7 +30,7 @@ def suite(folder: Path, text: str, *options: str, others: bool = False) -> str:
 
 def played(play, test, *args, seed=1):
     world = World(seed)
-    play.attach(world)
+    world._attach(play)
     try:
         world.run(test, world, *args)
     except (AssertionError, NotSimulated) as error:

@@ -81,7 +81,7 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
     made = state.world = World(shardkv_seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
     if state.play is not None:
-        state.play.attach(made)
+        made._attach(state.play)
     state.notes.append(lambda: [*_peers_down(made), *made.report(), reproduce(item, shardkv_seed)])
     yield made
     made.close()

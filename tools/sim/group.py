@@ -208,7 +208,7 @@ class SimGroup:
         # Callers use at once what `service` makes. Our own services come later, because they need the peer's server.
         for peer, alive in list(self.peers.items()):
             if isinstance(alive.host, TcpHost) and not isinstance(alive.machine, VersionedMachine):
-                alive.host.machine._in_context(self._serve_once, peer)
+                alive.host.machine._system.in_context(self._serve_once, peer)
 
     def _serve_once(self, peer: int) -> None:
         if self._service is not None and peer in self._unserved and peer in self.peers:
@@ -325,7 +325,7 @@ class SimGroup:
             # `names` may have removed peers, too. A file has no room for all, so the oldest are left out.
             too_many = sorted(self.names.keys() - {peer})[: max(0, len(self.names) - MAX_VOTERS)]
             self._known[host.name] = tuple(other for other in self.names if other not in too_many)
-            host.machine._in_context(empty, host.machine.folder)
+            host.machine._system.in_context(empty, host.machine.folder)
         known = [other for other in self._known[host.name] if other in self.names]
         config = self._config_at_start(host.name, self._world._boots[host.name])
         return PeerSettings(

@@ -46,7 +46,7 @@ class JoinedNetwork(TcpNetwork):
         """See `SimNetwork.host`."""
         if split_name(name) is not None:
             return super().host(name)
-        host = self.hosts[name] = TcpHost(name, this_host(), self.rng)
+        host = self.hosts[name] = TcpHost(name, self.wire.net.hosts[this_host().name], self.rng)
         return host
 
     def block(self, source: str, target: str) -> None:
@@ -78,8 +78,10 @@ class JoinedWorld(SimWorld):
     """What the groups of a cluster see of a `World`."""
 
     def __init__(self, wire: World) -> None:
-        assert wire._nursery is not None
-        super().__init__(wire.seed, wire._nursery, JoinedNetwork(wire, wire.rng("cluster")), DiskConditions())
+        assert wire._simulation.nursery is not None
+        super().__init__(
+            wire.seed, wire._simulation.nursery, JoinedNetwork(wire, wire.rng("cluster")), DiskConditions()
+        )
         self._wire = wire
         self._watch = Watch()
         self.now = wire.now
@@ -103,17 +105,17 @@ class JoinedWorld(SimWorld):
         return host.machine
 
     def _clock(self, name: str) -> Callable[[], float]:
-        return self._machine(name)._monotonic_s
+        return self._machine(name)._system.monotonic_s
 
     def _wall_ms(self, name: str) -> int:
-        return max(0, int(self._machine(name)._wall_s() * 1000))
+        return max(0, int(self._machine(name)._system.wall_s() * 1000))
 
 
 def sim_world_of(world: SimWorld | World) -> SimWorld:
     """The world in which groups are started. Call it while it runs."""
     if not isinstance(world, World):
         return world
-    if (host := host_or_none()) is None or host._world is not world:
+    if (host := host_or_none()) is None or host.simulation is not world._simulation:
         raise RuntimeError("this world does not run: start peers in the test, or in the function that `world.run` gets")
     if world._guest is None:
         world._guest = JoinedWorld(world)

@@ -50,7 +50,7 @@ def _is_at_work(peer: SimPeer, by: object) -> bool:
     if by is not None:
         return by is peer.node or by is peer.log or by is peer.state
     if isinstance(peer.host, TcpHost):
-        root = peer.host.machine._root
+        root = peer.host.machine._system.root
     else:
         root = None if peer.nursery is None else peer.nursery.parent_task
     return trio.lowlevel.in_trio_task() and runs_below(root)

@@ -89,4 +89,4 @@ def start_real_peer(
         refuse_if_retired(settings.gid, settings.directory)
         on.run(partial(run, make()))
 
-    on.machine._in_context(begin)
+    on.machine._system.in_context(begin)

@@ -85,7 +85,7 @@ class TcpHost(SimHost):
 
     def run(self, program: Callable[[], Awaitable[Any]]) -> None:
         """Run a program there until the host dies."""
-        if not self.machine._on_asyncio:
+        if not self.machine._system.on_asyncio:
             self.machine._world._spawn(self._run, program)
         elif self.machine._process is not None and not playing.dying:
             self.machine._process.loop.start_simulated_thread(program)
@@ -165,7 +165,7 @@ class TcpCaller:
         """See `RpcClient.call`."""
         await self._ready.wait()
         await self._host.resumed()
-        caller = HOST.set(self._host.machine)
+        caller = HOST.set(self._host.machine._system)
         try:
             return await self._client.call(_with_port(address), method, args, gid=gid, timeout_s=timeout_s, keep=keep)
         except CallFailed:
@@ -233,7 +233,7 @@ class TcpNetwork(SimNetwork):
     def _break(self, source: str, target: str) -> None:
         """See `SimNetwork._break`. Both ends get a reset."""
         hosts = self.wire.net.hosts
-        for end in list(hosts[source]._ends):
+        for end in list(hosts[source]._ports.ends):
             if end.connected and not end.dead and end.remote[1] == PORT and end.remote[0] in hosts[target].addresses:
                 end.answer_with_reset()
                 end.fail(errno.ECONNRESET)

@@ -39,6 +39,6 @@ if sys.platform != "linux":  # it stands in for calls and options that only Linu
 from shardkv.tools.simnet.base.current import HostCrashed as HostCrashed
 from shardkv.tools.simnet.base.current import NotSimulated as NotSimulated
 from shardkv.tools.simnet.host import Host as Host
-from shardkv.tools.simnet.network import LinkConditions as LinkConditions
+from shardkv.tools.simnet.net.links import LinkConditions as LinkConditions
 from shardkv.tools.simnet.network import Network as Network
 from shardkv.tools.simnet.world import World as World

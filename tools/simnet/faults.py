@@ -116,18 +116,18 @@ def _disk_fault(world: World, name: str, what: str, owner: object, **state: Any)
 
 
 def _slow_disk(world: World, name: str, rng: Random) -> Callable[[], None]:
-    return _disk_fault(world, name, "is slow", world.net.hosts[name]._moments, slow=True)
+    return _disk_fault(world, name, "is slow", world.net.hosts[name]._system.pace, slow=True)
 
 
 def _disk_full(world: World, name: str, rng: Random) -> Callable[[], None]:
     room_bytes = rng.choice((0, int(2 ** rng.uniform(0, 14))))
     what = f"has only {room_bytes} bytes left" if room_bytes else "is full"
-    return _disk_fault(world, name, what, world.net.hosts[name]._disk, room_bytes=room_bytes)
+    return _disk_fault(world, name, what, world.net.hosts[name]._files.disk, room_bytes=room_bytes)
 
 
 def _disk_error(world: World, name: str, rng: Random) -> Callable[[], None]:
     what = rng.choice(("writes", "syncs", "writes and syncs"))
-    return _disk_fault(world, name, f"fails half of all {what}", world.net.hosts[name]._disk, errors=(what, rng))
+    return _disk_fault(world, name, f"fails half of all {what}", world.net.hosts[name]._files.disk, errors=(what, rng))
 
 
 def _cut(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:

@@ -1,53 +1,19 @@
-"""The links between simulated hosts: how long a packet takes, whether it arrives at all, and who has which address."""
+"""The network as a test sees it: hosts by their names, and cuts between them."""
 
 from __future__ import annotations
 
-import errno
-import ipaddress
-import os
-from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
-from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partitioned
+from shardkv.tools.common.cuts import Link, between, describe, partitioned
 from shardkv.tools.simnet.base.seeds import Trace
 from shardkv.tools.simnet.base.virtual_time import VirtualClock
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
-
-Address = tuple[str, int]
-"""An IP address and a port. IPv4 addresses are never written as IPv6 ones here."""
+from shardkv.tools.simnet.host import Host
+from shardkv.tools.simnet.net.links import LinkConditions, Links
 
 
-@dataclass(frozen=True, slots=True)
-class LinkConditions:
-    """What a network does to packets that go from one host to another. Times in seconds, shares from 0 to 1.
-
-    A lost TCP packet is sent again after 0.2 s, then after 0.4 s more and so on; the data behind it waits. A lost datagram
-    is gone.
-    """
-
-    latency_s: tuple[float, float] = (0.0005, 0.002)
-    """The shortest and the longest time that a packet takes. Each one has its own; TCP keeps them in order."""
-    bytes_per_s: float = float("inf")
-    """The bandwidth, which all connections in this direction share. Their data waits in one queue, in the order in which it
-    was written, up to the size of each connection's buffers."""
-    loss: float = 0.0
-    """The share of packets that get lost."""
-    duplicate: float = 0.0
-    """The share of datagrams that arrive twice."""
-    split: float = 0.1
-    """The share of TCP writes that arrive in two pieces. A reader has to cope with that on any network."""
-
-
-LOOPBACK = LinkConditions(latency_s=(0.00001, 0.00003), split=0.0)
-"""From a host to itself."""
-
-
-class Network:
+class Network(Links):
     """All links. Hosts are given by their names; a name that is no host raises `ValueError`.
 
     `conditions` hold for every pair of hosts that has none of its own in `links`, where a key is (source, target).
@@ -61,25 +27,9 @@ class Network:
         conditions: LinkConditions,
         note: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self.conditions = conditions
-        self.links: dict[Link, LinkConditions] = {}
+        super().__init__(rng, clock, trace, conditions)
         self.hosts: dict[str, Host] = {}
-        self._rng = rng
-        self._clock = clock
-        self._trace = trace
         self._note = note
-        self._addresses: dict[str, Host] = {}
-        self._blocked = CutLinks()
-        self._busy_until: dict[Link, float] = {}
-        self._carried: Counter[Link] = Counter()
-        """How many bytes programs have written to TCP connections."""
-        self._failures_yield = True
-        """A call on one of Trio's sockets that fails at once lets other tasks run, as with a real socket."""
-        self._adjust: Callable[[str, str, LinkConditions], LinkConditions] | None = None
-        """For a simulated cluster, which has faults of its own: gets a source, a target and their conditions, and returns
-        those that hold."""
-
-    # --- cuts ------------------------------------------------------------------------------------------------------
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
         """Let nothing pass on these links, each from one host to another. Returns those that were open, for `mend`."""
@@ -122,11 +72,15 @@ class Network:
         """Remove all cuts."""
         self.mend(set(self._blocked))
 
+    def reaches(self, source: Host, target: Host) -> bool:
+        """Whether a packet may pass now, as far as cuts go."""
+        return self._reaches(source._ports, target._ports)
+
     def _swallow(self, source: str, target: str) -> None:
         """The open connections pass nothing more from one host to another, and neither kernel notices: as behind a proxy
         that has lost its far side. New connections work."""
         self._note(f"the connections from {source} to {target} swallow their bytes")
-        for end in self.hosts[self._known(source)]._ends:
+        for end in self.hosts[self._known(source)]._ports.ends:
             if end.peer is not None and end.peer.host.name == self._known(target):
                 end.swallowed = True
 
@@ -142,64 +96,3 @@ class Network:
         """`links` may be set before their hosts are made. When the world ends, a name that is still no host is wrong."""
         for link in self.links:
             self._all_known(link)
-
-    # --- packets -----------------------------------------------------------------------------------------------------
-
-    def reaches(self, source: Host, target: Host) -> bool:
-        """Whether a packet may pass now, as far as cuts go."""
-        return not self._blocked or (source.name, target.name) not in self._blocked
-
-    def _between(self, source: Host, target: Host) -> LinkConditions:
-        """What holds in one direction."""
-        if source is target:
-            return LOOPBACK
-        usual = self.links.get((source.name, target.name), self.conditions) if self.links else self.conditions
-        return usual if self._adjust is None else self._adjust(source.name, target.name, usual)
-
-    def _delay(self, source: Host, target: Host, size: int = 0) -> float:
-        """How long a packet of this size takes that is sent now."""
-        conditions = self._between(source, target)
-        shortest, longest = conditions.latency_s
-        taken = shortest + (longest - shortest) * self._rng.random()
-        if source._moments.busy_until_s > self._clock.now:  # it is sent when the program's sync has ended
-            taken += source._moments.busy_until_s - self._clock.now
-        if conditions.bytes_per_s != float("inf"):
-            key, now = (source.name, target.name), self._clock.now
-            free = max(now, self._busy_until.get(key, 0.0)) + size / conditions.bytes_per_s
-            self._busy_until[key] = free
-            taken += free - now
-        return taken
-
-    def _loses(self, source: Host, target: Host) -> bool:
-        """Whether this packet gets lost by chance."""
-        loss = self._between(source, target).loss
-        return loss > 0.0 and self._rng.random() < loss
-
-    # --- addresses ---------------------------------------------------------------------------------------------------
-
-    def _add(self, host: Host) -> None:
-        """A new host with its addresses."""
-        self.hosts[host.name] = host
-        for address in host.addresses:
-            if address in self._addresses:
-                raise ValueError(f"{self._addresses[address].name} has the address {address} already")
-            self._addresses[address] = host
-
-    def _next_address(self) -> str:
-        """An IPv4 address that no host has."""
-        number = len(self.hosts) + 1
-        while True:
-            address = str(ipaddress.IPv4Address("10.0.0.0") + number)
-            if address not in self._addresses:
-                return address
-            number += 1
-
-    def _host_at(self, address: str, seen_from: Host) -> Host:
-        """Who has an IP address. Raises `OSError`."""
-        if address in ("127.0.0.1", "::1", "0.0.0.0", "::") or address.startswith("127."):
-            return seen_from
-        host = self._addresses.get(address)
-        if host is None:
-            text = f"{os.strerror(errno.EHOSTUNREACH)}: no simulated host has the address {address}"
-            raise OSError(errno.EHOSTUNREACH, text)
-        return host

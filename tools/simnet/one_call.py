@@ -121,7 +121,7 @@ class _Test:
     def run(self, play: Play) -> Ending:
         __tracebackhide__ = True
         world = World()
-        play.attach(world)
+        world._attach(play)
         world.strict, self.returned, self.error = self.strict, False, None
         self._clear_caches()
         try:
@@ -151,19 +151,19 @@ class _Test:
                 self.returned = True
                 host._moments.point("after it has returned")
 
-        assert host._disk is not None
+        assert host._files.disk is not None
         play.paused = play.owns_last_cut = True
         if self.setup is not None:
             await host.run(_call, self.setup)
-            host._disk.sync_all()
-            host._disk.log = None
+            host._files.disk.sync_all()
+            host._files.disk.log = None
         play.paused = False
         with suppress(HostCrashed):
             await host.run(act, self.action)
         play.paused = True
         if not play.struck:
-            if not play.cuts and host._disk.log is None:
-                host._disk.before_a_crash(host.name, swept=True)  # C code may have written
+            if not play.cuts and host._files.disk.log is None:
+                host._files.disk.before_a_crash(host.name, swept=True)  # C code may have written
                 raise AssertionError(NO_CHANGE)
             host.crash()
             host.start()
@@ -188,7 +188,7 @@ class _Test:
                 raise
             self.error = error
         finally:
-            host._handles.close_databases()
+            host._files.handles.close_databases()
         if not isinstance(result, bool | None):
             raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
         self.has_looked |= bool(looks)

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 import trio
 
@@ -27,21 +27,23 @@ from shardkv.tools.simnet.asyncio import standins as asyncio_standins
 from shardkv.tools.simnet.base import hangs, late_imports, standins, tasks
 from shardkv.tools.simnet.base.current import HOST, playing
 from shardkv.tools.simnet.base.seeds import Trace, sub_rng
+from shardkv.tools.simnet.base.system import Simulation, System
 from shardkv.tools.simnet.base.time_calls import dates_in_place
 from shardkv.tools.simnet.base.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.simnet.faults import FAULTS, USUAL, Fault, Plan, draw, draw_overlapping, inject
 from shardkv.tools.simnet.files import databases, statements
+from shardkv.tools.simnet.files import log_handlers as log_handlers
 from shardkv.tools.simnet.files import name_calls as name_calls
 from shardkv.tools.simnet.files.file_calls import enter
+from shardkv.tools.simnet.files.host_files import Disks
 from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.net import polling as polling
+from shardkv.tools.simnet.net.links import LinkConditions
 from shardkv.tools.simnet.net.names import Names
-from shardkv.tools.simnet.net.sockets import Socket
-from shardkv.tools.simnet.network import LinkConditions, Network
+from shardkv.tools.simnet.net.socket_calls import SocketFactory
+from shardkv.tools.simnet.network import Network
 from shardkv.tools.simnet.report import PACKETS, Packet, picture
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.sweeps.play import Play
+from shardkv.tools.simnet.sweeps.play import Play
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Host)
@@ -65,7 +67,7 @@ class _Clock(VirtualClock):
     def __init__(self) -> None:
         super().__init__()
         self.on_standstill: Callable[[trio.lowlevel.Task], None] = lambda task: None
-        self.at_host: Host | None = None
+        self.at_host: System | None = None
         """Whose current folder is that of this process."""
         self._moved_s = 0.0
         self._turns = 0
@@ -84,11 +86,11 @@ class _Clock(VirtualClock):
         host = task.context.get(HOST)
         playing.dying = False
         if host is not None:
-            if host is not self.at_host and host._has_current_folder:
+            if host is not self.at_host and host.has_current_folder:
                 self.at_host = host
                 enter(host)
-            if host._moments.busy_until_s > self.now:
-                host._moments.put_off(task)
+            if host.pace.busy_until_s > self.now:
+                host.pace.put_off(task)
 
 
 class _Events(Trace):
@@ -132,8 +134,7 @@ class World:
         self.limit_s = limit_s
         self.faults: list[Fault] = []
         """The random faults so far, and those to come that `inject_faults` has drawn."""
-        self._folder: str | None = None
-        """Where the hosts' folders are. It is removed with this object."""
+        self._disks = Disks(lambda: self.strict)
         self._remove_folder: weakref.finalize[..., World] | None = None
         self._plan = plan
         self._sweep: Play | None = None
@@ -144,18 +145,16 @@ class World:
         self._clock = _Clock()
         self._clock.on_standstill = self._stands_still
         self.net = Network(self.rng("net"), self._clock, self._trace, conditions or LinkConditions(), self.note)
-        self._names = Names(self.net)
-        self._sockets: dict[int, Socket] = {}
+        self._simulation = Simulation(self._clock, self._trace, self.rng, self.note)
         self._ended_s: float | None = None
         """When it ended, in virtual seconds."""
-        self._nursery: trio.Nursery | None = None
         self._early: list[Callable[[], None]] = []
-        self._errors: list[BaseException] = []
         self._made: list[str] = []
         """The names of the hosts that `host` has made."""
         self._guest: object = None
         """What a simulated shardkv keeps here, if one was started."""
         self.here = self._new_host("test", (), Host)
+        self._simulation.here = self.here._system
 
     def rng(self, *purpose: Any) -> Random:
         """A new generator for one purpose. One more draw from it does not change what others give.
@@ -195,7 +194,7 @@ class World:
         if backend == "asyncio":
             from shardkv.tools.simnet.asyncio.process import Process  # it checks private names of asyncio
 
-            host._new_process = Process
+            host._new_process, host._system.on_asyncio = Process, True
         self._made.append(name)
         if program is not None:
             host.add(program, *args)
@@ -207,18 +206,19 @@ class World:
         if name in self.net.hosts:
             raise ValueError(f"there is a host called {name!r} already")
         host = kind(self, name, addresses or (self.net._next_address(),))
-        self.net._add(host)
-        if host._number:
+        self.net.hosts[name], self._disks.hosts[name] = host, host._files
+        self.net._add(host._ports)
+        if host._system.number:
             host._add_disk(self._add_folder() / name)
         return host
 
     def _add_folder(self) -> Path:
         """Make the folder before the world begins: then its name is no matter of the seed, and other processes do not get
         the same."""
-        if self._folder is None:
-            self._folder = os.path.realpath(tempfile.mkdtemp(prefix="world-"))
-            self._remove_folder = weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
-        return Path(self._folder)
+        if self._disks.folder is None:
+            self._disks.folder = os.path.realpath(tempfile.mkdtemp(prefix="world-"))
+            self._remove_folder = weakref.finalize(self, shutil.rmtree, self._disks.folder, ignore_errors=True)
+        return Path(self._disks.folder)
 
     def close(self) -> None:
         """Remove the hosts' files. It happens by itself when nobody has this object any more, but not at the end of a
@@ -230,7 +230,7 @@ class World:
         """A report names the hosts' files, so they are never removed. Returns where they are."""
         if self._remove_folder is not None:
             self._remove_folder.detach()
-        return self._folder or ""
+        return self._disks.folder or ""
 
     async def inject_faults(
         self,
@@ -295,10 +295,10 @@ class World:
         found: list[T] = []
         error: BaseException | None = None
         self._add_folder()
-        self.here._current_folder = str(Path.cwd())
+        self.here._system.current_folder = str(Path.cwd())
         for host in self.net.hosts.values():
-            if host._disk is not None:
-                host._disk.load()  # what the test has put there
+            if host._files.disk is not None:
+                host._files.disk.load()  # what the test has put there
         with (
             other_tools.kept_out(),
             dates_in_place(),
@@ -316,76 +316,72 @@ class World:
             finally:
                 playing.world = None
                 self._ended_s = self._clock.now
-                enter(self.here)
+                enter(self.here._system)
                 for host in self.net.hosts.values():
-                    host._handles.close()
-        if (error := self._errors[0] if self._errors else error) is not None:
+                    host._files.handles.close()
+        if (error := self._simulation.errors[0] if self._simulation.errors else error) is not None:
             asyncio_standins.add_hint(error)
             raise error
         self.net._check_links()
         for host in self.net.hosts.values():
-            host._warn(host._doubts.at_end(host.name))
+            host._files.warn(host._system.doubts.at_end(host.name))
         return found[0]
+
+    def _attach(self, play: Play) -> None:
+        """Be one run of a sweep. That is strict: a crash that loses less than a real one would count as tried."""
+        play.begin(self.seed, self._made)
+        self._sweep = self._disks.sweep = play
+        self.strict = True
 
     def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Start a task of the world; if it does not run yet, as soon as it does."""
-        if self._nursery is None:
+        if self._simulation.nursery is None:
             self._early.append(partial(contextvars.copy_context().run, self._spawn, act, *args))
         else:
-            self._nursery.start_soon(act, *args)
-
-    @property
-    def _is_ending(self) -> bool:
-        return self._nursery is not None and self._nursery.cancel_scope.cancel_called
-
-    def _fail(self, error: BaseException) -> None:
-        """End the world with an error, even if the program catches it where it is raised."""
-        self._errors.append(error)
-        if self._nursery is not None:
-            self._nursery.cancel_scope.cancel()
+            self._simulation.nursery.start_soon(act, *args)
 
     async def _play(self, main: Callable[[], Awaitable[T]], found: list[T]) -> None:
-        playing.world, playing.thread = self, threading.get_ident()
+        playing.world, playing.thread = self._simulation, threading.get_ident()
         tasks.watch()
         if self._sweep is not None:
             trio.lowlevel.add_instrument(self._sweep)
-        trio.socket.set_custom_socket_factory(standins.SocketFactory())
-        trio.socket.set_custom_hostname_resolver(self._names)
+        trio.socket.set_custom_socket_factory(SocketFactory())
+        trio.socket.set_custom_hostname_resolver(Names(self.net))
         async with trio.open_nursery() as clockwork:
             clockwork.start_soon(self._clock.pump)
             self._clock.later(self.limit_s, partial(self._too_late, trio.lowlevel.current_task()))
-            async with trio.open_nursery() as self._nursery:
-                self.here._adopt(self._nursery)
+            async with trio.open_nursery() as self._simulation.nursery:
+                self.here._adopt(self._simulation.nursery)
                 for act in self._early:
                     act()
-                HOST.set(self.here)
+                HOST.set(self.here._system)
                 try:
                     found.append(await main())
                 finally:
                     if self._sweep is not None:
-                        self._sweep.end(self)
+                        self._sweep.end(self._disks)
                     elif self._made:
                         playing.unswept += 1
-                    self._sweep = None  # nobody would check what a later crash does
+                    self._sweep = self._disks.sweep = None  # nobody would check what a later crash does
                     for host in self.net.hosts.values():
                         host.resume()
                     self._clock.later(GRACE_S, partial(self._end_hosts, clockwork))
-                    self._nursery.cancel_scope.cancel()
+                    self._simulation.nursery.cancel_scope.cancel()
             clockwork.cancel_scope.cancel()
         playing.world = None  # the rest of the run is Trio's own business
 
     def _stands_still(self, task: trio.lowlevel.Task) -> None:
         where = hangs.place(task)
-        self._fail(
+        self._simulation.fail(
             AssertionError(f"virtual time stands still: this task never waits for it, as with `trio.sleep`: {where}")
         )
 
     def _too_late(self, root: trio.lowlevel.Task) -> None:
-        self._fail(hangs.too_late(self.limit_s, hangs.waiting(root)))
+        self._simulation.fail(hangs.too_late(self.limit_s, hangs.waiting(root)))
         self._clock.later(2 * GRACE_S, partial(self._interrupt, root))
 
     def _interrupt(self, root: trio.lowlevel.Task) -> None:
-        hangs.interrupt(root, self._errors[0])
+        hangs.interrupt(root, self._simulation.errors[0])
         self._clock.later(GRACE_S, partial(self._interrupt, root))
 
     def _end_hosts(self, clockwork: trio.Nursery) -> None:
@@ -399,7 +395,7 @@ class World:
         at = f"ended after {self._ended_s:.3f} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
         lines = [f"seed {self.seed}: {at}"]
         lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self._story]
-        lines += [line for host in self.net.hosts.values() for line in host._doubts.report(host.name)]
+        lines += [line for host in self.net.hosts.values() for line in host._system.doubts.report(host.name)]
         if self._trace.latest:
             packets = [Packet(*fields[:4], fields[4].decode()) for fields in self._trace.latest]
             lines += ["the last packets:", *picture(packets, self.net.hosts)]

@@ -94,7 +94,7 @@ def test_nothing_is_left_of_a_closed_world() -> None:
     world.run(trio.sleep, 1)
     assert (world.net.hosts["a"].folder / "file").read_text() == "1"
     world.close()
-    assert world._folder is not None and not Path(world._folder).exists()
+    assert world._disks.folder is not None and not Path(world._disks.folder).exists()
 
 
 def test_all_usual_calls_work() -> None:

@@ -21,7 +21,7 @@ import pytest
 import trio
 
 from shardkv.tools.simnet import NotSimulated, World
-from shardkv.tools.simnet.host import WALL_S
+from shardkv.tools.simnet.base.system import WALL_S
 
 DAY_S = 86400
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf, nextafter
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVarTuple
+from typing import Any, NoReturn, TypeVarTuple
 from weakref import WeakKeyDictionary
 
 import sniffio
@@ -25,10 +25,9 @@ from shardkv.tools.simnet.asyncio.threads import Pool, settle
 from shardkv.tools.simnet.base.current import HOST, playing, refuse
 from shardkv.tools.simnet.base.own_code import own_line
 from shardkv.tools.simnet.base.standins import NO_PROCESSES
+from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.base.tasks import hidden
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
+from shardkv.tools.simnet.net.ports import Ports
 
 Args = TypeVarTuple("Args")
 
@@ -67,10 +66,10 @@ def _refusal(what: str, instead: str) -> Any:
 class Loop(internals.SteppedLoop):
     """Of one host, from a start to the next crash."""
 
-    def __init__(self, host: Host, threads: trio.Nursery) -> None:
+    def __init__(self, host: System, life: int, threads: trio.Nursery) -> None:
         self.host, self._threads = host, threads
-        self.rng, self.hashes = (host._world.rng(what, host.name, host._life) for what in ("asyncio", "hashes"))
-        self.selector = Selector(host._world._sockets, self.rng, self._wake)
+        self.rng, self.hashes = (host.simulation.rng(what, host.name, life) for what in ("asyncio", "hashes"))
+        self.selector = Selector(host.part(Ports).net._sockets, self.rng, self._wake)
         super().__init__(self.selector)
         self.sleep: trio.CancelScope | None = None
         """Around the wait for the next callback."""
@@ -97,7 +96,7 @@ class Loop(internals.SteppedLoop):
 
     def time(self) -> float:
         """The host's clock, whoever asks."""
-        return self.host._monotonic_s()
+        return self.host.monotonic_s()
 
     def add_signal_handler(self, sig: Any, callback: Any, *args: *Args) -> None:
         """A simulated host gets no signals."""
@@ -144,8 +143,8 @@ class Loop(internals.SteppedLoop):
 
     def start_simulated_thread(self, work: Callable[..., Any], *args: Any) -> None:
         """Start a Trio task that stands for a thread of this process. shardkv's client looks for this method."""
-        if self.host._process is not None and self.host._process.loop is self:
-            Context().run(self.host._in_context, self._threads.start_soon, work, *args)
+        if self.host.loop is self:
+            Context().run(self.host.in_context, self._threads.start_soon, work, *args)
 
     async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
         """In a task of this loop: await a function of Trio in such a thread."""
@@ -204,7 +203,7 @@ class Loop(internals.SteppedLoop):
             self.contexts.pop(task, None)
             if internals.has_unseen_error(task) and not playing.dying:
                 self._failed[task] = None
-                task._failed_s = self.host._world.now()  # type: ignore[attr-defined]  # its `__del__` needs it
+                task._failed_s = self.host.simulation.clock.now  # type: ignore[attr-defined]  # its `__del__` needs it
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -234,4 +233,4 @@ class Loop(internals.SteppedLoop):
     def _report(self, error: BaseException, task: object) -> None:
         line = own_line(reversed(list(traceback.walk_tb(error.__traceback__))))
         kind = type(error).__name__ + (f" at {line}" if line else "")
-        self.host._doubts.note_unhandled(kind, error, getattr(task, "_failed_s", self.host._world.now()))
+        self.host.doubts.note_unhandled(kind, error, getattr(task, "_failed_s", self.host.simulation.clock.now))

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
 from math import inf, nextafter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import trio
 from outcome import Outcome, acapture
@@ -21,10 +21,8 @@ from shardkv.tools.simnet.asyncio.internals import as_current
 from shardkv.tools.simnet.asyncio.loop import Loop
 from shardkv.tools.simnet.base import hangs
 from shardkv.tools.simnet.base.current import HostDown, playing
+from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.base.tasks import MOST_AWAITS, Unending, as_dead
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
 
 T = TypeVar("T")
 
@@ -35,12 +33,12 @@ MOST_SPINS = 1_000_000
 
 
 class Process:
-    """Of one host, from a start to the next crash."""
+    """Of one host, from a start to the next crash. `ends_turn` says when the loop must not run its next callback yet."""
 
     loop: Loop
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, host: System, life: int, ends_turn: Callable[[], bool]) -> None:
+        self._host, self._life, self._ends_turn = host, life, ends_turn
         self._scope = trio.CancelScope(shield=True)
         """When the world ends, the loop and its threads go on until the cancelled tasks have ended."""
 
@@ -50,11 +48,11 @@ class Process:
         try:
             with self._scope:
                 async with trio.open_nursery() as threads:
-                    self.loop = Loop(self._host, threads)
+                    self.loop = self._host.loop = Loop(self._host, self._life, threads)
                     await self._iterate()
         finally:
-            if self._host._process is self:
-                self._host._process = None
+            if self._host.loop is self.loop:
+                self._host.loop = None
             self._bury(collect=not playing.dying)  # after a crash, the host does that
 
     async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
@@ -71,7 +69,7 @@ class Process:
         try:
             await over.wait()
         except trio.Cancelled:
-            if not self._host._world._is_ending:
+            if not self._host.simulation.is_ending:
                 task.cancel()
             raise
         task.result()  # another program may have cancelled it before its first step
@@ -85,7 +83,7 @@ class Process:
         except (trio.Cancelled, HostDown):
             raise
         except BaseException as error:  # noqa: BLE001  # tidy: the test gets it
-            self._host._world._fail(error)
+            self._host.simulation.fail(error)
 
     async def _iterate(self) -> None:
         loop, spins = self.loop, 0
@@ -101,17 +99,17 @@ class Process:
                 loop.run_next()
                 while loop.due and not self._must_yield():
                     loop.run_next()
-            if self._host._moments.busy_until_s > self._host._world.now():
+            if self._host.pace.busy_until_s > self._host.simulation.clock.now:
                 spins = 0
             if self._must_yield():
                 await trio.lowlevel.checkpoint()
             if spins and spins % SPINS == 0 and not loop.due:
                 if spins == MOST_SPINS:
-                    self._host._world._fail(hangs.never_waits(self._host))
+                    self._host.simulation.fail(hangs.never_waits(self._host))
                 await trio.sleep(SPINS_S * (1000 if spins > MOST_SPINS else 1))
 
     def _must_yield(self) -> bool:
-        return playing.dying or self._host.paused or self._host._moments.ends_turn
+        return playing.dying or self._host.power.paused or self._ends_turn()
 
     async def _sleep(self, timeout_s: float | None) -> None:
         now = trio.current_time()
@@ -168,7 +166,7 @@ class Process:
                 with as_current(task):
                     if not self.loop.contexts.get(task, copy_context()).run(_unwind, task.get_coro()):
                         text = f"a task was to end with {self._host.name}, but it catches BaseException and goes on"
-                        self._host._world._fail(Unending(text))
+                        self._host.simulation.fail(Unending(text))
 
 
 def _unwind(coroutine: Any) -> bool:

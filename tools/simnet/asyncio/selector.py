@@ -9,9 +9,9 @@ from random import Random
 from selectors import EVENT_READ, EVENT_WRITE, SelectorKey, SelectSelector
 from typing import Any
 
-from shardkv.tools.simnet.base.current import refuse
+from shardkv.tools.simnet.base.current import fail, refuse
 from shardkv.tools.simnet.net.sockets import FIRST_FD, Socket
-from shardkv.tools.simnet.net.waiting import Waitable, fail
+from shardkv.tools.simnet.net.waiting import Waitable
 
 
 class Selector(SelectSelector):

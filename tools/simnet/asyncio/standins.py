@@ -13,16 +13,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import trio
 
 from shardkv.tools.simnet.base.current import host_or_none, playing, refuse
 from shardkv.tools.simnet.base.late_imports import Change, Changes
 from shardkv.tools.simnet.base.standins import refused, replaces, stands_for
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
 
 OWN_LOOP = 'give the async function to world.host(..., backend="asyncio"), which has its own loop'
 NEEDS_ASYNCIO = (
@@ -71,20 +68,20 @@ def _on_asyncio(real: Callable[..., Any], stand_in: Callable[..., Any]) -> Calla
     def either(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         host = host_or_none()
-        return (stand_in if host is not None and host._on_asyncio else real)(*args, **options)
+        return (stand_in if host is not None and host.on_asyncio else real)(*args, **options)
 
     return either
 
 
 def _replace(real: Callable[..., Any], stand_in: Callable[..., Any]) -> None:
-    stands_for(real)(lambda host, *args, **options: (stand_in if host._on_asyncio else real)(*args, **options))
+    stands_for(real)(lambda host, *args, **options: (stand_in if host.on_asyncio else real)(*args, **options))
 
 
 def _no_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
     __tracebackhide__ = True
     for coroutine in filter(inspect.iscoroutine, args):
         coroutine.close()  # or Python would add a warning
-    if (host := host_or_none()) is not None and not host._on_asyncio:
+    if (host := host_or_none()) is not None and not host.on_asyncio:
         raise OSError(errno.EBADF, f"{what} is not simulated: {OWN_LOOP}")  # programs of 0.6.0 may catch this
     raise refuse(what, OWN_LOOP)
 
@@ -100,8 +97,8 @@ def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.
 
 def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
     """Servers such as uvicorn log each `BaseException`, also those with which a world ends their tasks."""
-    host: Host | None = host_or_none()
-    if host is None or not host._on_asyncio or not (playing.dying or host._world._is_ending):
+    host = host_or_none()
+    if host is None or not host.on_asyncio or not (playing.dying or host.simulation.is_ending):
         real(logger, record)
 
 

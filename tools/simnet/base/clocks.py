@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 from math import ulp
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from trio._core._run import GLOBAL_RUN_CONTEXT, CancelScope, CancelStatus, Deadlines
 
 from shardkv.tools.simnet.base.current import HOST
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.world import World
+from shardkv.tools.simnet.base.system import System
 
 
 class Speed:
@@ -40,7 +37,7 @@ class Speed:
         return world_s
 
 
-def _host_in(status: CancelStatus | None) -> Host | None:
+def _host_in(status: CancelStatus | None) -> System | None:
     """Whose tasks are in a cancel scope."""
     if status is None:
         return None
@@ -63,9 +60,9 @@ class HostDeadlines(Deadlines):
             if deadline == scope._registered_deadline:
                 self._push(deadline, scope, _host_in(scope._cancel_status))
 
-    def _push(self, deadline: float, scope: CancelScope, host: Host | None) -> None:
+    def _push(self, deadline: float, scope: CancelScope, host: System | None) -> None:
         self._number += 1
-        at = deadline if host is None or host._speed is None else host._speed.world(deadline)
+        at = deadline if host is None or host.speed is None else host.speed.world(deadline)
         heappush(self._heap, (at, self._number, scope, deadline, host))
 
     def add(self, deadline: float, cancel_scope: CancelScope) -> None:
@@ -94,7 +91,7 @@ class HostDeadlines(Deadlines):
                 scope.cancel()
         return did_something
 
-    def speed_changed(self, host: Host) -> None:
+    def speed_changed(self, host: System) -> None:
         """The deadlines of this host come at other times now."""
         entries, self._heap = self._heap, []
         for _, _, scope, deadline, owner in sorted(entries, key=lambda entry: entry[1]):
@@ -103,16 +100,16 @@ class HostDeadlines(Deadlines):
         heapify(self._heap)
 
 
-def set_speed(world: World, host: Host, speed: float) -> None:
+def set_speed(host: System, speed: float) -> None:
     """From now on all clocks of the host run at this speed. Call it while the world runs."""
-    runner, clock = GLOBAL_RUN_CONTEXT.runner, world._clock
+    runner, clock = GLOBAL_RUN_CONTEXT.runner, host.simulation.clock
     if not isinstance(runner.deadlines, HostDeadlines):
         runner.deadlines = HostDeadlines(runner.deadlines)
 
         def current_time() -> float:
             asking = HOST.get()
-            return clock.now if asking is None or asking._speed is None else asking._speed.own(clock.now)
+            return clock.now if asking is None or asking.speed is None else asking.speed.own(clock.now)
 
         clock.current_time = current_time  # type: ignore[method-assign]
-    host._speed = Speed(clock.now, host._monotonic_s(), speed)
+    host.speed = Speed(clock.now, host.monotonic_s(), speed)
     runner.deadlines.speed_changed(host)

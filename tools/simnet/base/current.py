@@ -5,6 +5,7 @@ A task belongs to a host, and so do the tasks that it starts: a context variable
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections import deque
@@ -12,16 +13,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 if TYPE_CHECKING:
     import trio
 
-    from shardkv.tools.simnet.asyncio.loop import Loop
-    from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.world import World
+    from shardkv.tools.simnet.base.system import EventLoop, Simulation, System
 
-HOST: ContextVar[Host | None] = ContextVar("simulated_host", default=None)
+HOST: ContextVar[System | None] = ContextVar("simulated_host", default=None)
 DEBUGGER = ("pydevd", "_pydev", "debugpy")
 """How the names of its modules begin."""
 ON_ASYNCIO = {
@@ -39,9 +38,9 @@ ON_ASYNCIO = {
 class _Playing:
     """The world of this process, while it is played, and the thread that plays it."""
 
-    world: World | None = None
+    world: Simulation | None = None
     thread = 0
-    loop: Loop | None = None
+    loop: EventLoop | None = None
     """The asyncio loop whose callbacks run now."""
     hidden_task: trio.lowlevel.Task | None = None
     """The Trio task that runs them."""
@@ -84,7 +83,7 @@ class _LoopDown(HostDown, SystemExit):
     """The same on asyncio, whose transports catch every other exception: the line after a fatal `write` would still run."""
 
 
-def host_or_none() -> Host | None:
+def host_or_none() -> System | None:
     """The host that the running code is on. None outside of a world, in threads that have nothing to do with it, and for
     a debugger."""
     world = playing.world
@@ -103,7 +102,7 @@ def _debugger_calls() -> bool:
     return False
 
 
-def this_host() -> Host:
+def this_host() -> System:
     """The host that the running code is on. Raises `HostDown` for a dead one: no `finally` block reaches the network."""
     if playing.dying:
         raise HostDown
@@ -125,10 +124,15 @@ def for_real() -> Iterator[None]:
 
 def refuse(what: str, instead: str) -> NotSimulated:
     """The error for something that cannot be simulated. It also ends the world, for the program may catch it."""
-    if (host := host_or_none()) is not None and host._on_asyncio:
+    if (host := host_or_none()) is not None and host.on_asyncio:
         for name, other in ON_ASYNCIO.items():
             instead = instead.replace(name, other)
     error = NotSimulated(f"{what} is not possible in a simulated world: {instead}")
     if playing.world is not None:
-        playing.world._fail(error)
+        playing.world.fail(error)
     return error
+
+
+def fail(code: int) -> NoReturn:
+    """Raise the `OSError` that a system call would raise with this number."""
+    raise OSError(code, os.strerror(code))

@@ -5,17 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from types import FrameType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import trio
 from trio.lowlevel import Task
 
 from shardkv.tools.simnet.base.current import HOST
 from shardkv.tools.simnet.base.own_code import SIMULATOR
+from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.base.tasks import tree
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
 
 PLUMBING = ("trio", "asyncio", "outcome", "contextlib", SIMULATOR, "shardkv.tools.pytest_plugin")
 """Their lines tell nobody what a program does."""
@@ -30,11 +28,11 @@ def too_late(limit_s: float, places: list[str]) -> AssertionError:
     return AssertionError("\n".join(lines))
 
 
-def never_waits(host: Host) -> AssertionError:
+def never_waits(host: System) -> AssertionError:
     """The error for an asyncio loop that always has something to do."""
-    assert host._root is not None
+    assert host.root is not None
     text = f"the event loop of {host.name} never waits: one of its tasks spins, as with `asyncio.sleep(0)`"
-    return AssertionError("\n  ".join([text, *waiting(host._root)]))
+    return AssertionError("\n  ".join([text, *waiting(host.root)]))
 
 
 def waiting(root: Task) -> list[str]:
@@ -58,8 +56,8 @@ def _places(task: Task, *, ours: bool) -> Iterator[str]:
         yield ""
     elif frames and not (_is_in(frames[0][0], (SIMULATOR,)) and all(_is_in(frame, PLUMBING) for frame, _ in frames)):
         yield place(task)
-    if (host := task.context.get(HOST)) is not None and task is host._root and host._process is not None:
-        for each in host._process.loop.tasks():
+    if (host := task.context.get(HOST)) is not None and task is host.root and host.loop is not None:
+        for each in host.loop.tasks():
             like: Any = SimpleNamespace(coro=each.get_coro(), context=task.context, name="a task", child_nurseries=())
             yield from _places(like, ours=False)
     for nursery in task.child_nurseries:
@@ -70,7 +68,7 @@ def _places(task: Task, *, ours: bool) -> Iterator[str]:
 def place(task: Task) -> str:
     """Where a task is: its host, and the innermost line of the program, or else of a library."""
     frames, host = _frames(task), task.context.get(HOST)
-    who = "" if host is None else f"{host.name} (paused): " if host.paused else f"{host.name}: "
+    who = "" if host is None else f"{host.name} (paused): " if host.power.paused else f"{host.name}: "
     if not frames:
         return f"{who}{task.name}"
     own = [number for number, (frame, _) in enumerate(frames) if _is_program(frame)]

@@ -8,16 +8,12 @@ functions in all loaded modules, also where a module has imported one by name (`
 
 from __future__ import annotations
 
-import _socket
 import _thread
 import contextvars
 import functools
-import logging
 import os
-import platform
 import random
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -26,7 +22,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import BuiltinFunctionType, ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import sniffio
 import trio
@@ -35,11 +31,7 @@ import trio.testing
 from shardkv.tools.simnet.base.current import host_or_none, refuse
 from shardkv.tools.simnet.base.own_code import SIMULATOR
 from shardkv.tools.simnet.base.redirects import Redirect, copy_of
-from shardkv.tools.simnet.files.log_handlers import add_handler
-from shardkv.tools.simnet.net.sockets import FIRST_FD, RealSocket, Socket, TrioSocket, socket_pair
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
+from shardkv.tools.simnet.base.system import System
 
 OnHost = Callable[..., Any]
 
@@ -47,15 +39,15 @@ REPLACED: dict[int, tuple[Any, Any]] = {}
 """By the real thing's id: the real thing, and its stand-in."""
 
 
-def stands_for(real: Any) -> Callable[[OnHost], OnHost]:
-    """The function below replaces `real` for programs on a host, which is its first argument."""
+def stands_for(real: Any, part: type = System) -> Callable[[OnHost], OnHost]:
+    """The function below replaces `real` for programs on a host. Its first argument is this part of the host."""
 
     def decorate(on_host: OnHost) -> OnHost:
         @functools.wraps(real)
         def stand_in(*args: Any, **kwargs: Any) -> Any:
             __tracebackhide__ = True  # an error in a program should be shown where the program is
             host = host_or_none()
-            return real(*args, **kwargs) if host is None else on_host(host, *args, **kwargs)
+            return real(*args, **kwargs) if host is None else on_host(host.parts[part], *args, **kwargs)
 
         REPLACED[id(real)] = (real, stand_in)
         return on_host
@@ -66,18 +58,18 @@ def stands_for(real: Any) -> Callable[[OnHost], OnHost]:
 REDIRECTS: list[Redirect] = []
 
 
-def answers_for(function: Any, on_host: OnHost) -> None:
+def answers_for(function: Any, on_host: OnHost, part: type = System) -> None:
     """A built-in function calls `on_host(host, real, ...)` for programs on a host, whatever name they have for it. `real`
     does what the function does elsewhere."""
     if not isinstance(function, BuiltinFunctionType):  # somebody has replaced it before us
-        stands_for(function)(lambda host, *args, **kwargs: on_host(host, function, *args, **kwargs))
+        stands_for(function, part)(lambda host, *args, **kwargs: on_host(host, function, *args, **kwargs))
         return
     real = copy_of(function)
 
     def stand_in(*args: Any, **kwargs: Any) -> Any:
         __tracebackhide__ = True
         host = host_or_none()
-        return real(*args, **kwargs) if host is None else on_host(host, real, *args, **kwargs)
+        return real(*args, **kwargs) if host is None else on_host(host.parts[part], real, *args, **kwargs)
 
     REDIRECTS.append(Redirect(function, stand_in))
 
@@ -92,10 +84,10 @@ def replaces(cls: type, name: str, stand_in: Any) -> None:
 
 # --- chance --------------------------------------------------------------------------------------------------------------
 
-answers_for(os.urandom, lambda host, real, size: host._rng.randbytes(size))
+answers_for(os.urandom, lambda host, real, size: host.rng.randbytes(size))
 if hasattr(os, "getrandom"):  # not in a Python that was built for old systems
-    answers_for(os.getrandom, lambda host, real, size, flags=0: host._rng.randbytes(size))
-stands_for(uuid.getnode)(lambda host: host._number | 0x0200_0000_0000)
+    answers_for(os.getrandom, lambda host, real, size, flags=0: host.rng.randbytes(size))
+stands_for(uuid.getnode)(lambda host: host.number | 0x0200_0000_0000)
 
 _real_seed = random.Random.seed
 
@@ -104,107 +96,11 @@ _real_seed = random.Random.seed
 def _seed(self: random.Random, a: Any = None, version: int = 2) -> None:
     host = host_or_none()
     if a is None and host is not None:
-        a = host._rng.getrandbits(256)
+        a = host.rng.getrandbits(256)
     _real_seed(self, a, version)
 
 
 stands_for(random.seed)(lambda host, a=None, version=2: _seed(random._inst, a, version))
-
-
-# --- the network ---------------------------------------------------------------------------------------------------------
-
-
-def _new_socket(cls: Any, *args: Any, **kwargs: Any) -> Any:
-    """`socket.socket()` makes a simulated socket."""
-    return _socket.socket.__new__(Socket if cls is RealSocket and host_or_none() else cls)
-
-
-def _host_by_name(host: Host, name: str) -> tuple[str, list[str], list[str]]:
-    found = host._world._names.find(name, 0, socket.AF_INET, socket.SOCK_STREAM)
-    return name, [], [entry[4][0] for entry in found]
-
-
-def _host_by_address(host: Host, name: str) -> tuple[str, list[str], list[str]]:
-    try:
-        ip = host._world._names.find(name, 0)[0][4][0]
-        return host._world._names.name_of((ip, 0), socket.NI_NAMEREQD)[0], [], [ip]
-    except socket.gaierror as error:
-        raise socket.herror(1, f"Unknown host: {name}") from error
-
-
-replaces(RealSocket, "__new__", staticmethod(_new_socket))
-stands_for(socket.socketpair)(lambda host, *args, **kwargs: socket_pair(*args, **kwargs))
-answers_for(_socket.getaddrinfo, lambda host, real, *args, **kwargs: host._world._names.find(*args, **kwargs))
-answers_for(socket.getnameinfo, lambda host, real, address, flags: host._world._names.name_of(address, flags))
-answers_for(socket.gethostname, lambda host, real: host.name)
-answers_for(socket.gethostbyname, lambda host, real, name: _host_by_name(host, name)[2][0])
-answers_for(socket.gethostbyname_ex, lambda host, real, name: _host_by_name(host, name))
-answers_for(socket.gethostbyaddr, lambda host, real, name: _host_by_address(host, name))
-stands_for(platform.node)(lambda host: host.name)
-
-
-@stands_for(trio.socket.from_stdlib_socket)
-def _from_stdlib_socket(host: Host, sock: socket.socket) -> Any:
-    return TrioSocket(sock) if isinstance(sock, Socket) else real_from_stdlib_socket(sock)
-
-
-real_from_stdlib_socket = trio.socket.from_stdlib_socket
-
-
-@stands_for(trio.socket.socketpair)
-def _trio_socketpair(host: Host, *args: Any, **kwargs: Any) -> tuple[TrioSocket, TrioSocket]:
-    one, two = socket_pair(*args, **kwargs)
-    return TrioSocket(one), TrioSocket(two)
-
-
-def _socket_of(host: Host, sock: Any) -> Socket | None:
-    """The simulated socket that is meant by itself or by its file descriptor."""
-    return host._world._sockets.get(sock if isinstance(sock, int) else sock.fileno())
-
-
-def _waiting(real: Callable[..., Any], name: str) -> None:
-    async def on_host(host: Host, sock: Any) -> None:
-        found = _socket_of(host, sock)
-        await (real(sock) if found is None else getattr(found.waits, name)())
-
-    stands_for(real)(on_host)
-
-
-_waiting(trio.lowlevel.wait_readable, "wait_readable")
-_waiting(trio.lowlevel.wait_writable, "wait_writable")
-_real_notify_closing = trio.lowlevel.notify_closing
-
-
-@stands_for(trio.lowlevel.notify_closing)
-def _notify_closing(host: Host, sock: Any) -> None:
-    found = _socket_of(host, sock)
-    _real_notify_closing(sock) if found is None else found.waits.wake_for_close()
-
-
-def of_descriptor(real: Callable[..., Any], name: str) -> OnHost:
-    """`os.read` and the like on the descriptor of a simulated socket."""
-
-    def on_host(host: Host, fd: int, *args: Any) -> Any:
-        if fd < FIRST_FD:
-            return real(fd, *args)
-        found = host._world._sockets.get(fd)
-        return getattr(found, name)(*args) if found else real(-1, *args)  # which raises the right error
-
-    return stands_for(real)(on_host)
-
-
-of_descriptor(os.read, "recv")
-of_descriptor(os.close, "close")
-if (_readinto := getattr(os, "readinto", None)) is not None:  # since Python 3.14
-    of_descriptor(_readinto, "recv_into")
-
-
-class SocketFactory(trio.abc.SocketFactory):
-    """What `trio.socket.socket` makes."""
-
-    def socket(self, family: int = socket.AF_INET, type: int = socket.SOCK_STREAM, proto: int = 0) -> TrioSocket:
-        """See `trio.abc.SocketFactory`."""
-        return TrioSocket(Socket(family, type, proto))
 
 
 # --- threads and processes -----------------------------------------------------------------------------------------------
@@ -212,7 +108,7 @@ class SocketFactory(trio.abc.SocketFactory):
 
 @stands_for(trio.to_thread.run_sync)
 async def _run_sync(
-    host: Host,
+    host: System,
     sync_fn: Callable[..., Any],
     *args: Any,
     thread_name: str | None = None,
@@ -225,20 +121,20 @@ async def _run_sync(
     thread = object()
     await limiter.acquire_on_behalf_of(thread)
     try:
-        if waits_s := host._moments.thread_waits_s(sync_fn):
+        if waits_s := host.pace.thread_waits_s(sync_fn):
             with trio.CancelScope(shield=True):
                 await trio.sleep(waits_s)
-        host._moments.thread_begins(sync_fn)
+        host.pace.thread_begins(sync_fn)
         context = contextvars.copy_context()
         context.run(sniffio.current_async_library_cvar.set, None)
         library, sniffio.thread_local.name = sniffio.thread_local.name, None
-        host._in_thread = True
+        host.pace.in_thread = True
         try:
             return context.run(sync_fn, *args)
         finally:
-            host._in_thread = False
+            host.pace.in_thread = False
             sniffio.thread_local.name = library
-            slept_s, host._asleep_s = host._asleep_s, 0.0
+            slept_s, host.pace.asleep_s = host.pace.asleep_s, 0.0
             with trio.CancelScope(shield=not abandon_on_cancel):
                 await trio.sleep(slept_s)
     finally:
@@ -246,12 +142,12 @@ async def _run_sync(
 
 
 @stands_for(trio.from_thread.run_sync)
-def _back_in_trio(host: Host, fn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+def _back_in_trio(host: System, fn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
     return fn(*args)
 
 
 @stands_for(trio.from_thread.run)
-def _await_from_thread(host: Host, afn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+def _await_from_thread(host: System, afn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
     raise refuse("trio.from_thread.run()", "threads do not run beside Trio here; call only functions without async")
 
 
@@ -259,8 +155,8 @@ stands_for(trio.from_thread.check_cancelled)(lambda host: None)
 
 
 @stands_for(trio.testing.wait_all_tasks_blocked)
-async def _rest(host: Host, cushion: float = 0.0) -> None:
-    await host._world._clock.rest()
+async def _rest(host: System, cushion: float = 0.0) -> None:
+    await host.simulation.clock.rest()
     if cushion:
         await trio.sleep(cushion)
 
@@ -290,12 +186,6 @@ ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
     (random.Random, "seed", _seed),
     (threading.Thread, "start", refused(threading.Thread.start, "a real thread", _NO_THREADS)),
     (subprocess.Popen, "__init__", refused(subprocess.Popen.__init__, "a real process", NO_PROCESSES)),
-    (
-        RealSocket,
-        "__init__",
-        refused(RealSocket.__init__, "a real socket", "use socket.socket() as it is in the world"),
-    ),
-    (logging.Logger, "addHandler", add_handler),
     *((shutil, name, False) for name in vars(shutil) if name.startswith("_USE_CP_")),  # it hides errors of these
     (tempfile, "_name_sequence", None),
     (uuid, "_generate_time_safe", None),

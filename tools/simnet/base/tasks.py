@@ -223,7 +223,7 @@ def watch() -> None:
     def begins(generator: AsyncGenerator[Any, Any]) -> None:
         tell_trio(generator)
         if (host := HOST.get()) is not None:
-            host._generators[generator] = None
+            host.generators[generator] = None
 
     sys.set_asyncgen_hooks(firstiter=begins)
 

@@ -14,14 +14,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, date, datetime, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.tools.simnet.base.current import host_or_none, refuse
 from shardkv.tools.simnet.base.redirects import BoundMethods, Redirect, set_in_class
 from shardkv.tools.simnet.base.standins import answers_for, replaces, stands_for
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
+from shardkv.tools.simnet.base.system import System
 
 CLOCK_REALTIME_COARSE = 5
 """Linux has it, and Python has no name for it."""
@@ -31,24 +29,24 @@ WALL_CLOCKS = (time.CLOCK_REALTIME, CLOCK_REALTIME_COARSE, getattr(time, "CLOCK_
 
 _clock: Any
 for _clock in (time.monotonic, time.perf_counter, time.process_time, time.thread_time):
-    answers_for(_clock, lambda host, real: host._monotonic_s())
+    answers_for(_clock, lambda host, real: host.monotonic_s())
 for _clock in (time.monotonic_ns, time.perf_counter_ns, time.process_time_ns, time.thread_time_ns):
-    answers_for(_clock, lambda host, real: int(host._monotonic_s() * 1e9))
-answers_for(time.time, lambda host, real: host._wall_s())
-answers_for(time.time_ns, lambda host, real: int(host._wall_s() * 1e9))
-answers_for(os.times, lambda host, real: os.times_result((host._monotonic_s(), 0.0, 0.0, 0.0, host._monotonic_s())))
+    answers_for(_clock, lambda host, real: int(host.monotonic_s() * 1e9))
+answers_for(time.time, lambda host, real: host.wall_s())
+answers_for(time.time_ns, lambda host, real: int(host.wall_s() * 1e9))
+answers_for(os.times, lambda host, real: os.times_result((host.monotonic_s(), 0.0, 0.0, 0.0, host.monotonic_s())))
 
 
-def _gettime(host: Host, real: Callable[[int], Any], clock: int) -> float:
+def _gettime(host: System, real: Callable[[int], Any], clock: int) -> float:
     real(clock)  # which raises the right error for a clock that does not exist
-    return host._wall_s() if clock in WALL_CLOCKS else host._monotonic_s()
+    return host.wall_s() if clock in WALL_CLOCKS else host.monotonic_s()
 
 
 answers_for(time.clock_gettime, _gettime)
 answers_for(time.clock_gettime_ns, lambda host, real, clock: int(_gettime(host, real, clock) * 1e9))
 
 for _clock in (time.localtime, time.gmtime, time.ctime):
-    answers_for(_clock, lambda host, real, s=None: real(host._wall_s() if s is None else s))
+    answers_for(_clock, lambda host, real, s=None: real(host.wall_s() if s is None else s))
 answers_for(time.strftime, lambda host, real, form, t=None: real(form, time.localtime() if t is None else t))
 answers_for(time.asctime, lambda host, real, t=None: real(time.localtime() if t is None else t))
 
@@ -56,14 +54,14 @@ answers_for(time.asctime, lambda host, real, t=None: real(time.localtime() if t 
 # --- waiting -------------------------------------------------------------------------------------------------------------
 
 
-def block(host: Host, what: str, seconds: float, instead: str) -> None:
+def block(host: System, what: str, seconds: float, instead: str) -> None:
     """In a function that Trio runs in a thread, the thread takes longer. Elsewhere it would stop the whole host."""
-    if not host._in_thread:
+    if not host.pace.in_thread:
         raise refuse(f"{what} outside of a thread", instead)
-    host._asleep_s += seconds
+    host.pace.asleep_s += seconds
 
 
-def _sleep(host: Host, real: Callable[[float], None], seconds: float) -> None:
+def _sleep(host: System, real: Callable[[float], None], seconds: float) -> None:
     if seconds < 0:
         real(seconds)  # which raises the right error
     block(host, f"time.sleep({seconds:g})", seconds, "use trio.sleep")
@@ -79,8 +77,8 @@ def _wait(self: threading.Condition, timeout: float | None = None) -> bool:
     host = host_or_none()
     if host is None or (timeout is not None and timeout <= 0):
         return _real_wait(self, timeout)
-    alone = threading.active_count() == 1 or host._on_asyncio
-    if host._on_asyncio and host._in_thread and (timeout is None or _is_for_a_future()):
+    alone = threading.active_count() == 1 or host.on_asyncio
+    if host.on_asyncio and host.pace.in_thread and (timeout is None or _is_for_a_future()):
         raise refuse("a thread that waits for the event loop or another thread", "await the result in a task instead")
     if timeout is None and alone:
         raise refuse("waiting for another thread", "there is none; use Trio's events and channels")
@@ -100,7 +98,7 @@ replaces(threading.Condition, "wait", _wait)
 
 
 def _real_timer(real: Callable[..., Any], is_set: Callable[..., Any]) -> None:
-    def on_host(host: Host, *args: Any, **options: Any) -> Any:
+    def on_host(host: System, *args: Any, **options: Any) -> Any:
         if is_set(*args, **options):
             raise refuse(f"{real.__name__}()", "it goes by the real clock; use trio.move_on_after")
         return real(*args, **options)
@@ -120,8 +118,8 @@ if (_timerfd := getattr(os, "timerfd_create", None)) is not None:  # since Pytho
 _from_timestamp = vars(datetime)["fromtimestamp"]
 
 
-def _now(host: Host, cls: Any, tz: tzinfo | None = None) -> Any:
-    return _from_timestamp(cls, host._wall_s(), tz)
+def _now(host: System, cls: Any, tz: tzinfo | None = None) -> Any:
+    return _from_timestamp(cls, host.wall_s(), tz)
 
 
 def _class_method(owner: type, name: str, on_host: Callable[..., Any]) -> tuple[type, Any, Callable[..., Any]]:
@@ -141,7 +139,7 @@ CLASS_METHODS = {
     for owner, name, on_host in (
         (datetime, "now", _now),
         (datetime, "utcnow", lambda host, cls: _now(host, cls, UTC).replace(tzinfo=None)),
-        (date, "today", lambda host, cls: cls.fromtimestamp(host._wall_s())),
+        (date, "today", lambda host, cls: cls.fromtimestamp(host.wall_s())),
     )
 }
 """By name: the class, the real method, and ours."""

@@ -12,17 +12,14 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from shardkv.tools.simnet.base.current import host_or_none, playing, this_host
+from shardkv.tools.simnet.base.current import playing, this_host
 from shardkv.tools.simnet.base.redirects import with_metaclass
-from shardkv.tools.simnet.base.standins import answers_for
+from shardkv.tools.simnet.files.host_files import HostFiles, answers_for, files_or_none
+from shardkv.tools.simnet.files.moments import Moments
 from shardkv.tools.simnet.files.places import note_written, place_of
 from shardkv.tools.simnet.files.wrong_folder import looks_at
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.files.moments import Moments
-    from shardkv.tools.simnet.host import Host
 
 TAKE_CALLBACKS = (
     "create_function",
@@ -47,23 +44,23 @@ sqlite3, lmdb = optional("sqlite3"), optional("lmdb")
 real_execute = sqlite3 and sqlite3.Cursor.execute
 
 
-def _keeps(host: Host, file: str, *others: str, writes: bool = True) -> None:
+def _keeps(host: HostFiles, file: str, *others: str, writes: bool = True) -> None:
     """A database has this file, and may make the others."""
     folder, _ = place = place_of(host, os.path.realpath(file))
     if writes:
         note_written(host, place)
     if folder is not None:
-        if folder is host._disk and (play := host._world._sweep) is not None:
+        if folder is host.disk and (play := host.disks.sweep) is not None:
             play.relative_paths.changed(host, place.path)
             if above := folder.unsynced_folder(place.path):
-                host._moments.no_point(f"the loss of the unsynced folder {above}, because it holds a database")
+                host.moments.no_point(f"the loss of the unsynced folder {above}, because it holds a database")
         folder.trust([place_of(host, os.path.realpath(each)).path for each in ((file, *others) if writes else others)])
 
 
-def _opened(host: Host, database: Any, close: Any) -> None:
-    if host._disk is not None:
-        host._handles.databases[database] = close
-        host._moments.uses_files = True
+def _opened(host: HostFiles, database: Any, close: Any) -> None:
+    if host.disk is not None:
+        host.handles.databases[database] = close
+        host.moments.uses_files = True
 
 
 # --- SQLite --------------------------------------------------------------------------------------------------------------
@@ -81,7 +78,7 @@ def _sqlite_files(file: str) -> list[str]:
     return [file + suffix for suffix in ("", "-journal", "-wal", "-shm")]
 
 
-def _last_look(host: Host, connection: Any) -> None:
+def _last_look(host: HostFiles, connection: Any) -> None:
     """Before it is closed: which files it has attached, and whether it has synced its commits."""
     with suppress(sqlite3.Error):
         connection.set_trace_callback(None)
@@ -95,11 +92,11 @@ def _last_look(host: Host, connection: Any) -> None:
                 _keeps(host, *_sqlite_files(file), writes=bool(connection.total_changes) or _is_inside(host, file))
         for _, name, file in databases if connection.total_changes else ():
             if how := _unsafe_setting(connection, name):
-                host._doubts.unsynced[f"{place_of(host, file).path} with {how}"] = None
+                host.doubts.unsynced[f"{place_of(host, file).path} with {how}"] = None
 
 
-def _is_inside(host: Host, file: str) -> bool:
-    return place_of(host, os.path.realpath(file)).folder is host._disk
+def _is_inside(host: HostFiles, file: str) -> bool:
+    return place_of(host, os.path.realpath(file)).folder is host.disk
 
 
 def _unsafe_setting(connection: Any, database: str) -> str:
@@ -128,7 +125,7 @@ def _drop_connection(connection: Any) -> None:
 class _Watched:
     """A base of the class of connections, which by itself allows no weak references."""
 
-    _simulated_host: Host
+    _simulated_host: HostFiles
 
     def close(self) -> None:
         """See `sqlite3.Connection`."""
@@ -137,7 +134,7 @@ class _Watched:
 
     def __del__(self) -> None:
         host = vars(self).get("_simulated_host")
-        if host is not None and host._world is playing.world and host_or_none() is not None:
+        if host is not None and host.system.simulation is playing.world and files_or_none() is not None:
             _last_look(host, self)
 
 
@@ -172,7 +169,7 @@ def _taking_callbacks(name: str) -> Any:
         def marked(value: Any) -> Any:
             if host is None or not callable(value) or isinstance(value, sqlite3.Connection):
                 return value
-            return _as_callback(host._moments, value, makes_aggregate=name in TAKE_AGGREGATES)
+            return _as_callback(host.moments, value, makes_aggregate=name in TAKE_AGGREGATES)
 
         __tracebackhide__ = True
         host = vars(self).get("_simulated_host")
@@ -196,7 +193,7 @@ def _watched(factory: Any) -> Any:
     return type(factory.__name__, (factory, _Connection), {"__module__": factory.__module__})
 
 
-def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
+def _connect(host: HostFiles, call: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
     this_host()
     looks_at(host, args[0] if args else options.get("database"))
@@ -209,7 +206,7 @@ def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
         looks_at(host, file)  # its name may have been a URI
         name = os.fsdecode(args[0] if args else options["database"])
         _keeps(host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name)
-    if host._disk is not None and hasattr(connection, "__dict__"):
+    if host.disk is not None and hasattr(connection, "__dict__"):
         connection._simulated_host = host
         _opened(host, connection, _drop_connection)
     return connection
@@ -228,7 +225,7 @@ class _Opens(type):
 
     def __call__(cls, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        if (host := host_or_none()) is None:
+        if (host := files_or_none()) is None:
             return super().__call__(*args, **options)
         this_host()
         looks_at(host, args[0] if args else options.get("path"))
@@ -237,7 +234,7 @@ class _Opens(type):
         files = (f"{path}/data.mdb", f"{path}/lock.mdb") if flags["subdir"] else (path, f"{path}-lock")
         _keeps(host, *files, writes=not flags["readonly"])
         if not flags["readonly"] and (not flags["sync"] or not flags["metasync"] or flags["map_async"]):
-            host._doubts.unsynced[f"{place_of(host, path).path} without sync or metasync, or with map_async"] = None
+            host.doubts.unsynced[f"{place_of(host, path).path} without sync or metasync, or with map_async"] = None
         _opened(host, environment, cls.close)  # type: ignore[attr-defined]
         return environment
 

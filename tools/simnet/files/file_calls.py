@@ -15,20 +15,18 @@ import stat
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from shardkv.tools.simnet.base.current import host_or_none, this_host
-from shardkv.tools.simnet.base.standins import answers_for, of_descriptor
+from shardkv.tools.simnet.base.current import fail, this_host
+from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.disk.call_log import CallLog
 from shardkv.tools.simnet.disk.model import File, Node
 from shardkv.tools.simnet.files.folder import Folder
+from shardkv.tools.simnet.files.host_files import HostFiles, answers_for, files_or_none
 from shardkv.tools.simnet.files.places import DELETED, Place, note_read, note_scratch, note_written, place_of, real
 from shardkv.tools.simnet.files.wrong_folder import looks_at
+from shardkv.tools.simnet.net.socket_calls import write_to_socket
 from shardkv.tools.simnet.net.sockets import FIRST_FD
-from shardkv.tools.simnet.net.waiting import fail
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
 
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 COPY_BYTES = 1 << 20
@@ -42,24 +40,24 @@ _real_open: Callable[..., int] = real(os.open)
 _real_utime = real(os.utime)
 
 
-def about_to(host: Host, folder: Folder | None, call: str, *paths: str) -> bool:
+def about_to(host: HostFiles, folder: Folder | None, call: str, *paths: str) -> bool:
     """A call is going to change something. A program of a dead host ends here, and so does one whose host crashes now.
     Returns whether it is a program's call on its own disk: only those meet faults."""
     this_host()
-    if folder is None or folder is not host._disk:
+    if folder is None or folder is not host.disk:
         return False
-    host._moments.file_call(call, *paths)
+    host.moments.file_call(call, *paths)
     return True
 
 
-def _log(host: Host, folder: Folder | None) -> CallLog | None:
+def _log(host: HostFiles, folder: Folder | None) -> CallLog | None:
     """The log whose last call is the one that runs now."""
-    return folder.log if folder is not None and folder is host._disk else None
+    return folder.log if folder is not None and folder is host.disk else None
 
 
-def touch(host: Host, what: int | str) -> None:
+def touch(host: HostFiles, what: int | str) -> None:
     """A file's time is the host's."""
-    now = host._wall_s()
+    now = host.system.wall_s()
     _real_utime(what, (now, now))
 
 
@@ -71,7 +69,7 @@ class _Open(NamedTuple):
     flags: int
 
     @classmethod
-    def of(cls, host: Host, fd: int) -> _Open:
+    def of(cls, host: HostFiles, fd: int) -> _Open:
         """A number that is no descriptor is nowhere: the real call raises the right error then."""
         try:
             found, flags = os.fstat(fd), fcntl.fcntl(fd, fcntl.F_GETFL)
@@ -95,24 +93,24 @@ class _Open(NamedTuple):
         return node
 
 
-def _changed(host: Host, fd: int, file: File) -> None:
+def _changed(host: HostFiles, fd: int, file: File) -> None:
     touch(host, fd)
-    if host._disk is None:
+    if host.disk is None:
         file.sync()
 
 
 # --- opening -------------------------------------------------------------------------------------------------------------
 
 
-def _os_open(host: Host, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+def _os_open(host: HostFiles, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
     __tracebackhide__ = True
     if not flags & WRITING or flags & os.O_PATH:
-        if host._disk is not None:
+        if host.disk is not None:
             this_host()
         looks_at(host, path, dir_fd)
         fd = _real_open(path, flags, mode, dir_fd=dir_fd)
-        if host._disk is not None:
-            host._handles.opened(fd, found := os.fstat(fd))
+        if host.disk is not None:
+            host.handles.opened(fd, found := os.fstat(fd))
             if stat.S_ISREG(found.st_mode):
                 note_read(host, place_of(host, fd))
         return fd
@@ -132,13 +130,13 @@ def _os_open(host: Host, path: Any, flags: int, mode: int = 0o777, *, dir_fd: in
     return fd
 
 
-def _opened(host: Host, fd: int, flags: int) -> None:
+def _opened(host: HostFiles, fd: int, flags: int) -> None:
     """To write. Perhaps the file is new, or is empty now."""
     found = os.fstat(fd)
     if not stat.S_ISREG(found.st_mode):
         return
-    if host._disk is not None:
-        host._handles.opened(fd, found)
+    if host.disk is not None:
+        host.handles.opened(fd, found)
     folder, path = place = place_of(host, fd)
     note_scratch(host, place)
     note_written(host, place)
@@ -158,11 +156,11 @@ def _opened(host: Host, fd: int, flags: int) -> None:
         _changed(host, fd, node)
 
 
-def named(host: Host, place: Place) -> None:
+def named(host: HostFiles, place: Place) -> None:
     """A name in a host's folder is new, or gone."""
     assert place.folder is not None
     touch(host, f"{place.folder.path}/{place.path.rpartition('/')[0]}")
-    if host._disk is None:
+    if host.disk is None:
         place.folder.settle(place.path)
     elif log := _log(host, place.folder):
         log.named(place.folder._names.count)
@@ -172,13 +170,13 @@ class _File(io.FileIO):
     """A file that is open for writing."""
 
     _open: _Open
-    _host: Host
+    _host: HostFiles
     _unreferenced = False
 
-    def _caller(self) -> Host | None:
+    def _caller(self) -> HostFiles | None:
         """Who writes. None outside of its world, and if the system's error is due."""
-        host = host_or_none()
-        if host is None or self.closed or host._world is not self._host._world:
+        host = files_or_none()
+        if host is None or self.closed or host.disks is not self._host.disks:
             return None
         return self._host if self._unreferenced else host
 
@@ -195,9 +193,9 @@ class _File(io.FileIO):
         if host is not self._host:
             note_written(host, self._open.place)
         folder, path = self._open.place
-        if self._unreferenced and folder is host._disk:
-            host._moments.no_point("the point before the last write of a file that the program does not close")
-            host._moments.log("write", path)
+        if self._unreferenced and folder is host.disk:
+            host.moments.no_point("the point before the last write of a file that the program does not close")
+            host.moments.log("write", path)
         own = not self._unreferenced and about_to(host, folder, "write", path)
         return _write(host, self.fileno(), self._open, super().write, data, None, own=own)
 
@@ -212,7 +210,7 @@ class _File(io.FileIO):
 
 
 def _io_open(
-    host: Host,
+    host: HostFiles,
     real_open: Call,
     file: Any,
     mode: str = "r",
@@ -227,7 +225,7 @@ def _io_open(
     __tracebackhide__ = True
     is_wrong = "b" in mode and ("t" in mode or (encoding, errors, newline) != (None, None, None))
     if is_wrong or len(set(mode)) != len(mode) or not set(mode) & set("wax+"):
-        if host._disk is not None and not isinstance(file, int):
+        if host.disk is not None and not isinstance(file, int):
             note_read(host, place_of(host, file))
         if opener is None:
             looks_at(host, file)
@@ -245,27 +243,27 @@ def _io_open(
         if "b" not in mode:
             opened = io.TextIOWrapper(opened, encoding, errors, newline, line_buffering=buffering == 1)
             opened.mode = mode
-    if host._disk is not None:
-        host._handles.files[opened] = None
+    if host.disk is not None:
+        host.handles.files[opened] = None
         if closefd:
-            host._handles.forget(opened.fileno())
+            host.handles.forget(opened.fileno())
     return opened
 
 
-def _close(host: Host, real_close: Call, fd: int) -> None:
+def _close(host: HostFiles, real_close: Call, fd: int) -> None:
     """The descriptors of a dead program are closed already, and their numbers may be those of others."""
     __tracebackhide__ = True
     this_host()
-    host._handles.forget(fd)
+    host.handles.forget(fd)
     real_close(fd)
 
 
-def _dup(host: Host, real_dup: Call, *args: Any, **options: Any) -> int:
+def _dup(host: HostFiles, real_dup: Call, *args: Any, **options: Any) -> int:
     __tracebackhide__ = True
     this_host()
     fd: int = real_dup(*args, **options)
-    if host._disk is not None and fd > 2:
-        host._handles.opened(fd, os.fstat(fd))
+    if host.disk is not None and fd > 2:
+        host.handles.opened(fd, os.fstat(fd))
     return fd
 
 
@@ -279,7 +277,7 @@ answers_for(os.dup2, _dup)
 # --- writing -------------------------------------------------------------------------------------------------------------
 
 
-def _write(host: Host, fd: int, opened: _Open, write: Write, data: Any, offset: int | None, *, own: bool) -> int:
+def _write(host: HostFiles, fd: int, opened: _Open, write: Write, data: Any, offset: int | None, *, own: bool) -> int:
     """Call `write(data)`. Without an `offset` it writes at the descriptor's position."""
     __tracebackhide__ = True
     if (file := opened.file()) is None:
@@ -301,11 +299,11 @@ def _write(host: Host, fd: int, opened: _Open, write: Write, data: Any, offset: 
             log.wrote(file, offset, data[:size])
         _changed(host, fd, file)
         if own and opened.flags & os.O_DSYNC:
-            host._moments.synced()
+            host.system.pace.synced()
     return size
 
 
-def _write_to(host: Host, fd: int, write: Write, data: Any, offset: int | None = None, flags: int = 0) -> int:
+def _write_to(host: HostFiles, fd: int, write: Write, data: Any, offset: int | None = None, flags: int = 0) -> int:
     __tracebackhide__ = True
     opened = _Open.of(host, fd)
     if not opened.place.path:  # a pipe or a terminal
@@ -319,7 +317,7 @@ def _joined(buffers: Iterable[Any]) -> bytes:
     return b"".join(buffers)
 
 
-def _pwritev(host: Host, call: Call, fd: int, buffers: Any, offset: int, flags: int = 0) -> int:
+def _pwritev(host: HostFiles, call: Call, fd: int, buffers: Any, offset: int, flags: int = 0) -> int:
     __tracebackhide__ = True
     synced = os.O_DSYNC if flags & (getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)) else 0
     appends = os.O_APPEND if flags & getattr(os, "RWF_APPEND", 0) else 0
@@ -327,14 +325,13 @@ def _pwritev(host: Host, call: Call, fd: int, buffers: Any, offset: int, flags: 
     return _write_to(host, fd, lambda data: call(fd, [data], offset, flags), _joined(buffers), at, synced | appends)
 
 
-def _writev(host: Host, call: Call, fd: int, buffers: Any) -> int:
+def _writev(host: HostFiles, call: Call, fd: int, buffers: Any) -> int:
     __tracebackhide__ = True
     if fd >= FIRST_FD:
-        return int(_send(host, fd, _joined(buffers)))
+        return int(write_to_socket(host.system, fd, _joined(buffers)))
     return _write_to(host, fd, lambda data: call(fd, [data]), _joined(buffers))
 
 
-_send = of_descriptor(os.write, "send")
 answers_for(os.write, lambda host, call, fd, data: _write_to(host, fd, partial(call, fd), data))
 answers_for(os.pwrite, lambda host, call, fd, data, at: _write_to(host, fd, lambda part: call(fd, part, at), data, at))
 answers_for(os.writev, _writev)
@@ -342,7 +339,7 @@ if hasattr(os, "pwritev"):
     answers_for(os.pwritev, _pwritev)
 
 
-def _resize(host: Host, fd: int, name: str, call: Callable[[], None], needs_bytes: int = 0) -> None:
+def _resize(host: HostFiles, fd: int, name: str, call: Callable[[], None], needs_bytes: int = 0) -> None:
     __tracebackhide__ = True
     opened = _Open.of(host, fd)
     own, file = about_to(host, opened.place.folder, name, opened.place.path), opened.file()
@@ -359,7 +356,7 @@ def _resize(host: Host, fd: int, name: str, call: Callable[[], None], needs_byte
         _changed(host, fd, file)
 
 
-def _truncate(host: Host, call: Call, path: Any, length: int) -> None:
+def _truncate(host: HostFiles, call: Call, path: Any, length: int) -> None:
     __tracebackhide__ = True
     if length < 0:
         call(path, length)  # which raises the right error
@@ -379,7 +376,7 @@ answers_for(
 )
 
 
-def _copy(host: Host, source: int, target: int, count: int, source_at: int | None, target_at: int | None) -> int:
+def _copy(host: HostFiles, source: int, target: int, count: int, source_at: int | None, target_at: int | None) -> int:
     """The kernel would copy past the model. Here it is a read and a write."""
     __tracebackhide__ = True
     at = os.lseek(source, 0, os.SEEK_CUR) if source_at is None else source_at
@@ -392,13 +389,19 @@ def _copy(host: Host, source: int, target: int, count: int, source_at: int | Non
 
 
 def _copy_range(
-    host: Host, call: Call, src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None
+    host: HostFiles,
+    call: Call,
+    src: int,
+    dst: int,
+    count: int,
+    offset_src: int | None = None,
+    offset_dst: int | None = None,
 ) -> int:
     __tracebackhide__ = True
     return _copy(host, src, dst, count, offset_src, offset_dst)
 
 
-def _ioctl(host: Host, call: Call, fd: Any, request: int, *args: Any) -> Any:
+def _ioctl(host: HostFiles, call: Call, fd: Any, request: int, *args: Any) -> Any:
     """A host's disk cannot share blocks between files, whatever the real one can."""
     return fail(errno.EOPNOTSUPP) if request == FICLONE else call(fd, request, *args)
 
@@ -412,7 +415,7 @@ if hasattr(os, "copy_file_range"):  # conda's Python has none
 # --- syncing -------------------------------------------------------------------------------------------------------------
 
 
-def _fsync(host: Host, call: Call, fd: Any) -> None:
+def _fsync(host: HostFiles, call: Call, fd: Any) -> None:
     __tracebackhide__ = True
     opened = _Open.of(host, fd.fileno() if hasattr(fd, "fileno") else fd)
     folder, node = opened.place.folder, opened.node()
@@ -423,21 +426,21 @@ def _fsync(host: Host, call: Call, fd: Any) -> None:
         call(fd)
         return
     if own:
-        host._moments.synced()
+        host.system.pace.synced()
         if folder.fails("syncs"):
             if isinstance(node, File):
                 node.fail_to_sync()
             fail(errno.EIO)
     folder.sync(node)
     if own:
-        host._moments.reach(f"after {call.__name__}", 0.5)
+        host.moments.reach(f"after {call.__name__}", 0.5)
 
 
-def _sync(host: Host, call: Call) -> None:
+def _sync(host: HostFiles, call: Call) -> None:
     __tracebackhide__ = True
-    if about_to(host, host._disk, "sync") and host._disk is not None:
-        host._moments.synced()
-        host._disk.sync_all()
+    if about_to(host, host.disk, "sync") and host.disk is not None:
+        host.system.pace.synced()
+        host.disk.sync_all()
 
 
 answers_for(os.fsync, _fsync)
@@ -450,18 +453,18 @@ answers_for(os.sync, _sync)
 _real_chdir = real(os.chdir)
 
 
-def _chdir(host: Host, call: Call, *args: Any, **options: Any) -> None:
+def _chdir(host: HostFiles, call: Call, *args: Any, **options: Any) -> None:
     __tracebackhide__ = True
     this_host()
     call(*args, **options)
-    host._current_folder = os.getcwd()  # noqa: PTH109
+    host.system.current_folder = os.getcwd()  # noqa: PTH109
 
 
 answers_for(os.chdir, _chdir)
 answers_for(os.fchdir, _chdir)
 
 
-def enter(host: Host) -> None:
+def enter(host: System) -> None:
     """From now on relative paths are those of this host."""
     with suppress(OSError):
-        _real_chdir(host._current_folder)
+        _real_chdir(host.current_folder)

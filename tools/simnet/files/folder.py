@@ -16,11 +16,10 @@ from pathlib import Path
 from random import Random
 from weakref import WeakValueDictionary
 
-from shardkv.tools.simnet.base.current import for_real, refuse
+from shardkv.tools.simnet.base.current import fail, for_real, refuse
 from shardkv.tools.simnet.disk.call_log import CallLog
 from shardkv.tools.simnet.disk.model import A_PART, ALL, LOSSES, PAGE_BYTES, Change, Directory, File, Link, Names, Node
 from shardkv.tools.simnet.disk.states import DiskState, Unsynced
-from shardkv.tools.simnet.net.waiting import fail
 
 
 class Folder:

@@ -15,7 +15,6 @@ from weakref import WeakKeyDictionary
 
 from shardkv.tools.simnet.base.current import for_real
 from shardkv.tools.simnet.files.leftovers import close_leftovers
-from shardkv.tools.simnet.files.log_handlers import release
 
 MOST_RESERVED = 32
 """How many numbers of closed descriptors stay taken. Who has kept one gets an error then, and not the file of another."""
@@ -65,7 +64,7 @@ class Handles:
         had_databases = bool(self.databases)
         self.close_databases()
         with for_real():
-            release(self.log_handlers, files := list(self.files))
+            _release(self.log_handlers, files := list(self.files))
             for file in files:
                 with suppress(OSError, ValueError):
                     inner = getattr(file, "buffer", file)
@@ -86,13 +85,26 @@ class Handles:
 
     def close(self) -> None:
         """The world has ended, and the programs with it, in good order."""
-        release(self.log_handlers, files := list(self.files))
+        _release(self.log_handlers, files := list(self.files))
         for file in files:
             with suppress(OSError, ValueError):
                 file.close()
         _close({**self._descriptors, **self._reserved})
         self._descriptors.clear()
         self._reserved.clear()
+
+
+def _release(added: list[tuple[logging.Logger, logging.Handler]], files: list[Any]) -> None:
+    """A host's files are about to be closed. Their handlers go if its programs have added them, for the next start adds them
+    again. Others open their file anew when they need it."""
+    ours = {id(file) for file in files}
+    for logger, handler in added:
+        if id(getattr(handler, "stream", None)) in ours:
+            logger.removeHandler(handler)
+    added.clear()
+    for reference in list(logging._handlerList):  # type: ignore[attr-defined]
+        if isinstance(known := reference(), logging.FileHandler) and id(known.stream) in ours:
+            known.stream = None
 
 
 def _unlock(fd: int) -> None:

@@ -1,10 +1,7 @@
-"""The moments at which a crash does the most harm, and the time that a host spends in its file calls.
+"""The moments at which a crash does the most harm.
 
 Python cannot be stopped inside of a call that does not await. So a random crash waits for such a moment, and happens
-inside of the call. And a sync is done at once, but the host gets its next turn only when the time for it has passed.
-
-That alone would hide an answer that is sent before its sync: the sync is done when the answer arrives. So a host that syncs
-behind a send is often held up between the two. That can happen to any process, so it hurts no correct program.
+inside of the call.
 """
 
 from __future__ import annotations
@@ -12,9 +9,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 import trio
 
@@ -24,17 +20,8 @@ from shardkv.tools.simnet.base.own_code import Line, calling_line
 from shardkv.tools.simnet.disk.call_log import CallLog
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.sweeps.play import Play
+    from shardkv.tools.simnet.files.host_files import HostFiles, Sweeper
 
-SYNC_S = (0.0002, 0.002)
-"""How long a sync takes."""
-SLOWER_S = (0.01, 0.2)
-"""How much longer it takes on a slow disk."""
-HELD_UP_S = (0.002, 0.006)
-"""How long a host may be held up between a send and a sync. With the usual latency the packet arrives meanwhile."""
-HOLD_UPS = 2
-"""How often that happens before the host has to sync behind a send again. So other programs are hardly slowed down."""
 CHANCES = (0.3, 0.15, 0.05)
 """How likely a crash is at each moment. Small ones reach the end of a long row of calls."""
 WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
@@ -56,36 +43,24 @@ class _Trap(NamedTuple):
 class Moments:
     """Of one host."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: HostFiles) -> None:
         self._host = host
-        self._clock = host._world._clock
-        self._rng = host._world.rng("moments", host.name)
+        self._pace, self._clock = host.system.pace, host.system.simulation.clock
         self.trap: _Trap | None = None
         self.uses_files = False
         self.callbacks = 0
         """How many functions run that SQLite has called."""
         self.has_sent = False
-        self.changes = self.syncs = 0
-        """How many calls have changed its disk, and how many have synced it."""
-        self.slow: bool | None = None
-        self.busy_until_s = 0.0
-        """Before this time its tasks get no turn."""
+        self.changes = 0
+        """How many calls have changed its disk."""
         self.last_call: tuple[str, Line | None] = "", None
         """The latest file call of its programs."""
         self.where = ""
         """While a crash strikes at a moment: in which call and line, for people."""
-        self._waiting: list[tuple[trio.lowlevel.Task, Any]] = []
         self._changed = False
         """It has changed its disk since its last send."""
         self._uncut: tuple[Line | None, bool] | None = None
         """If it has done so since its last point: in which line, and whether in a thread."""
-        self._sent_s = -1.0
-        self._hold_ups = HOLD_UPS
-        self._syncing = {"fsync", "fdatasync"}
-        """The names of the functions that have synced in a thread."""
-        self._in_thread = ""
-
-    # --- crashes -------------------------------------------------------------------------------------------------------
 
     async def strike_at_one(
         self, strike: Callable[[], object], rng: Random, aim: Callable[[str, float], float] | None = None
@@ -109,11 +84,11 @@ class Moments:
 
     def log(self, call: str, *paths: str) -> None:
         """A program makes this call now. A sweep reports it, and has a point after it."""
-        host, play = self._host, self._host._world._sweep
-        if play is not None and host._disk is not None and play.sweeps(host):
-            line, host._disk.log = calling_line(sys._getframe(1)), host._disk.log or CallLog()
-            host._disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
-            self._uncut = line, host._in_thread
+        host, play = self._host, self._host.disks.sweep
+        if play is not None and host.disk is not None and play.sweeps(host):
+            line, host.disk.log = calling_line(sys._getframe(1)), host.disk.log or CallLog()
+            host.disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
+            self._uncut = line, host.system.pace.in_thread
             play.relative_paths.changed(host, *paths)
 
     @property
@@ -126,13 +101,12 @@ class Moments:
         """Whether a crash may wait for one of its moments."""
         return self.trap is not None or self.swept
 
-    @property
     def ends_turn(self) -> bool:
         """Whether an asyncio loop has to give up its turn before the next callback: time passes, or a point follows."""
-        return self.busy_until_s > self._clock.now or (self._uncut is not None and self.swept)
+        return self._pace.busy_until_s > self._clock.now or (self._uncut is not None and self.swept)
 
-    def _sweep(self) -> Play | None:
-        play = self._host._world._sweep
+    def _sweep(self) -> Sweeper | None:
+        play = self._host.disks.sweep
         return play if play is not None and play.watches(self._host) else None
 
     def about_to(self, what: str, weight: float = 1.0) -> None:
@@ -159,7 +133,7 @@ class Moments:
         """The same, but the caller has to call `cut` with the result, unless that is empty."""
         if (play := self._sweep()) is None:
             return ""
-        if not tasks.runs_below(self._host._root):
+        if not tasks.runs_below(self._host.system.root):
             self.no_point("calls in tasks that outlive their host")
             return ""
         self._uncut = None
@@ -178,17 +152,21 @@ class Moments:
         if in_thread and task._next_send_fn is not None:  # it is only on its way from one thread to the next
             return
         self._uncut, where = None, f" after its file call{f' at {line}' if line else ''}"
-        assert host._disk is not None
-        if host._root is not None and (host._programs or not host._disk.is_synced()) and play.reach(host, where):
+        assert host.disk is not None
+        if (
+            host.system.root is not None
+            and (host.system.has_programs or not host.disk.is_synced())
+            and play.reach(host, where)
+        ):
             self._cut_from_outside(task, where)
 
     def returns_without_a_sync(self) -> None:
         """`host.run` still returns after a cut here. That replaces a last power cut that the test has left out."""
         host, play = self._host, self._sweep()
-        if play is None or play.struck or play.owns_last_cut or host._disk is None or host._root is None:
+        if play is None or play.struck or play.owns_last_cut or host.disk is None or host.system.root is None:
             return
-        if not host._disk.is_synced() and play.reach(host, AFTER_A_RUN):
-            self._cut_from_outside(host._root, AFTER_A_RUN)
+        if not host.disk.is_synced() and play.reach(host, AFTER_A_RUN):
+            self._cut_from_outside(host.system.root, AFTER_A_RUN)
 
     def _cut_from_outside(self, task: trio.lowlevel.Task, where: str) -> None:
         with suppress(HostDown):
@@ -197,23 +175,23 @@ class Moments:
 
     def before_a_crash(self) -> None:
         """The test cuts the power. That is a point, too, if something is not synced."""
-        play, disk = self._sweep(), self._host._disk
+        play, disk = self._sweep(), self._host.disk
         if play is not None and disk is not None and not self.where and not disk.is_synced():
             play.reach(self._host, " at the test's own power cut")
 
     def _cut_power(self) -> None:
         """The host starts again at once, so the test never finds it off, and can switch it off itself."""
-        assert self._host._root is not None
-        context = self._host._root.context.copy()  # not that of the dying task
-        self._host.crash()
-        context.run(self._host.start)
+        assert self._host.system.root is not None
+        context = self._host.system.root.context.copy()  # not that of the dying task
+        self._host.system.power.crash()
+        context.run(self._host.system.power.start)
 
     def reach(self, what: str, weight: float = 1.0) -> None:
         """A moment for a random crash."""
         if (
             (trap := self.trap) is not None
             and not self.callbacks
-            and tasks.runs_below(self._host._root)
+            and tasks.runs_below(self._host.system.root)
             and trap.rng.random() < trap.chance(what, weight)
         ):
             self._strike(trap.strike, _where(what))
@@ -228,7 +206,7 @@ class Moments:
         try:
             strike()
         except Exception as error:  # noqa: BLE001  # tidy: the dead task would take it along
-            self._host._world._fail(error)
+            self._host.system.simulation.fail(error)
         self.where = ""
         raise HostDown
 
@@ -236,10 +214,7 @@ class Moments:
         """The programs have ended."""
         if self.trap is not None:
             self.trap.over.set()
-        self.trap, self.busy_until_s, self._changed, self._uncut = None, 0.0, False, None
-        self._wake()
-
-    # --- time ----------------------------------------------------------------------------------------------------------
+        self.trap, self._changed, self._uncut = None, False, None
 
     def sent(self) -> None:
         """A program has given a packet to the network."""
@@ -247,60 +222,9 @@ class Moments:
         self.point(AFTER_A_SEND)
         self.reach(AFTER_A_SEND)
         if self.uses_files:
-            if self._hold_ups and self._rng.random() < 0.5:
-                self._hold_ups -= 1
-                self._spend(self._rng.uniform(*HELD_UP_S))
-            self._sent_s = max(self._clock.now, self.busy_until_s)
-
-    def synced(self) -> None:
-        """A program has synced. That takes time."""
-        self.syncs += 1
-        if self._clock.now <= self._sent_s + SYNC_S[0]:
-            self._hold_ups = HOLD_UPS
-        seconds = self.sync_s()
-        if self._host._in_thread:
-            self._syncing.add(self._in_thread)
-            self._host._asleep_s += seconds
-        else:
-            self._spend(seconds)
-
-    def sync_s(self) -> float:
-        """How long the next sync takes."""
-        return self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)
-
-    def thread_waits_s(self, function: Any) -> float:
-        """How long it takes until a thread begins. For one that syncs, other tasks must be able to come first."""
-        return self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if _name(function) in self._syncing else 0.0
-
-    def thread_begins(self, function: Any) -> None:
-        """This function runs in a thread now."""
-        self._in_thread = _name(function)
-
-    def _spend(self, seconds: float) -> None:
-        self.busy_until_s = max(self._clock.now, self.busy_until_s) + seconds
-
-    def put_off(self, task: trio.lowlevel.Task) -> None:
-        """Trio is about to give a task of the host a turn, but the host is busy."""
-        tasks.skip_turn(task, partial(self._wait, task))
-
-    def _wait(self, task: trio.lowlevel.Task, told: Any) -> None:
-        if not self._waiting:
-            self._clock.later(self.busy_until_s - self._clock.now, self._wake)
-        self._waiting.append((task, told))
-
-    def _wake(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for task, told in waiting:
-            trio.lowlevel.reschedule(task, told)
+            self._pace.sent()
 
 
 def _where(what: str) -> str:
     line = calling_line(sys._getframe(1))
     return f" {what}" if line is None else f" {what}, at {line}"
-
-
-def _name(function: Any) -> str:
-    while isinstance(function, partial):
-        is_wrapper = function.args and _name(function.func) == "Context.run"  # as in `asyncio.to_thread`
-        function = function.args[0] if is_wrapper else function.func
-    return str(getattr(function, "__qualname__", type(function).__qualname__))

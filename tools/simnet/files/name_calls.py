@@ -7,22 +7,18 @@ import fcntl
 import os
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from shardkv.tools.simnet.base.current import this_host
-from shardkv.tools.simnet.base.standins import answers_for, stands_for
+from shardkv.tools.simnet.base.current import fail, this_host
 from shardkv.tools.simnet.files.file_calls import Call, about_to, named
+from shardkv.tools.simnet.files.host_files import HostFiles, answers_for, stands_for
 from shardkv.tools.simnet.files.places import Place, note_removed, note_scratch, note_written, place_of, real
 from shardkv.tools.simnet.files.wrong_folder import looks_at
-from shardkv.tools.simnet.net.waiting import fail
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
 
 _real_utime = real(os.utime)
 
 
-def _make(host: Host, place: Place, name: str, call: Call, *, linked: bool = False) -> None:
+def _make(host: HostFiles, place: Place, name: str, call: Call, *, linked: bool = False) -> None:
     __tracebackhide__ = True
     folder, path = place
     if about_to(host, folder, name, path) and folder is not None and folder.at(path) is None:
@@ -37,21 +33,23 @@ def _make(host: Host, place: Place, name: str, call: Call, *, linked: bool = Fal
         whole = f"{folder.path}/{path}"
         folder.made(path, os.lstat(whole), linked=linked)
         if not linked:
-            _real_utime(whole, (host._wall_s(),) * 2, follow_symlinks=False)
+            _real_utime(whole, (host.system.wall_s(),) * 2, follow_symlinks=False)
         named(host, place)
 
 
-def _mkdir(host: Host, call: Call, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+def _mkdir(host: HostFiles, call: Call, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
     __tracebackhide__ = True
     _make(host, place_of(host, path, dir_fd), "mkdir", partial(call, path, mode, dir_fd=dir_fd))
 
 
-def _symlink(host: Host, call: Call, src: Any, dst: Any, *args: Any, dir_fd: int | None = None, **options: Any) -> None:
+def _symlink(
+    host: HostFiles, call: Call, src: Any, dst: Any, *args: Any, dir_fd: int | None = None, **options: Any
+) -> None:
     __tracebackhide__ = True
     _make(host, place_of(host, dst, dir_fd), "symlink", partial(call, src, dst, *args, dir_fd=dir_fd, **options))
 
 
-def _link(host: Host, call: Call, src: Any, dst: Any, **options: Any) -> None:
+def _link(host: HostFiles, call: Call, src: Any, dst: Any, **options: Any) -> None:
     __tracebackhide__ = True
     old, new = place_of(host, src, options.get("src_dir_fd")), place_of(host, dst, options.get("dst_dir_fd"))
     if old.path.startswith("/proc/") and (fd := old.path.rpartition("/")[2]).isdigit():  # a file from O_TMPFILE
@@ -69,7 +67,7 @@ def _on_one_disk(old: Place, new: Place) -> None:
             folder.look_at(path)
 
 
-def _remove(host: Host, call: Call, path: Any, *, dir_fd: int | None = None) -> None:
+def _remove(host: HostFiles, call: Call, path: Any, *, dir_fd: int | None = None) -> None:
     __tracebackhide__ = True
     folder, inside = place = place_of(host, path, dir_fd)
     about_to(host, folder, call.__name__, inside)
@@ -79,13 +77,13 @@ def _remove(host: Host, call: Call, path: Any, *, dir_fd: int | None = None) -> 
     call(path, dir_fd=dir_fd)
     if call.__name__ != "rmdir":
         note_removed(host, place)
-    host._handles.scratch.pop(inside, None)
+    host.handles.scratch.pop(inside, None)
     if folder is not None and inside:
         folder.remove(inside)
         named(host, place)
 
 
-def _rename(host: Host, call: Call, src: Any, dst: Any, **options: Any) -> None:
+def _rename(host: HostFiles, call: Call, src: Any, dst: Any, **options: Any) -> None:
     __tracebackhide__ = True
     old, new = place_of(host, src, options.get("src_dir_fd")), place_of(host, dst, options.get("dst_dir_fd"))
     about_to(host, old.folder, call.__name__, old.path, new.path)
@@ -114,17 +112,17 @@ for _function in (os.rename, os.replace):
 # --- modes, owners and times: durable at once ------------------------------------------------------------------------------
 
 
-def _if_alive(host: Host, call: Call, *args: Any, **options: Any) -> Any:
+def _if_alive(host: HostFiles, call: Call, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
     this_host()
-    host._moments.point(f"in {call.__name__}")
+    host.moments.point(f"in {call.__name__}")
     return call(*args, **options)
 
 
-def _utime(host: Host, call: Call, path: Any, times: Any = None, **options: Any) -> None:
+def _utime(host: HostFiles, call: Call, path: Any, times: Any = None, **options: Any) -> None:
     __tracebackhide__ = True
     is_now = times is None and "ns" not in options and place_of(host, path, options.get("dir_fd")).folder is not None
-    _if_alive(host, call, path, (host._wall_s(),) * 2 if is_now else times, **options)
+    _if_alive(host, call, path, (host.system.wall_s(),) * 2 if is_now else times, **options)
 
 
 answers_for(os.utime, _utime)
@@ -138,7 +136,7 @@ for _name in ("chmod", "fchmod", "chown", "fchown", "lchown", "setxattr", "remov
 LOCKING = (fcntl.F_SETLK, fcntl.F_SETLKW, getattr(fcntl, "F_OFD_SETLK", 37), getattr(fcntl, "F_OFD_SETLKW", 38))
 
 
-def _fcntl(host: Host, call: Call, fd: Any, command: int, *args: Any) -> Any:
+def _fcntl(host: HostFiles, call: Call, fd: Any, command: int, *args: Any) -> Any:
     __tracebackhide__ = True
     if command in LOCKING:
         this_host()
@@ -174,7 +172,7 @@ class _Entries:
     close = __exit__
 
 
-def _listed(host: Host, call: Call, path: Any = None) -> Any:
+def _listed(host: HostFiles, call: Call, path: Any = None) -> Any:
     __tracebackhide__ = True
     looks_at(host, "." if path is None else path, lists=True)
     return call(path)

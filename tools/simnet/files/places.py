@@ -7,14 +7,12 @@ import sys
 import tempfile
 from contextlib import suppress
 from types import BuiltinFunctionType, FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from shardkv.tools.simnet.base.own_code import SIMULATOR
 from shardkv.tools.simnet.base.redirects import copy_of
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.files.folder import Folder
-    from shardkv.tools.simnet.host import Host
+from shardkv.tools.simnet.files.folder import Folder
+from shardkv.tools.simnet.files.host_files import HostFiles
 
 DELETED = " (deleted)"
 SYSTEM = ("/dev/", "/proc/", "/sys/")
@@ -59,65 +57,65 @@ def _whole(path: Any, folder_fd: int | None) -> str:
     return ""
 
 
-def place_of(host: Host, path: Any, folder_fd: int | None = None) -> Place:
+def place_of(host: HostFiles, path: Any, folder_fd: int | None = None) -> Place:
     """Where a file is, or would be. `path` may be a descriptor."""
-    whole, world = _whole(path, folder_fd), host._world
-    name, _, inside = whole.removeprefix(f"{world._folder}/").partition("/")
-    owner = world.net.hosts.get(name)
-    return Place(None, whole) if owner is None or owner._disk is None else Place(owner._disk, inside)
+    whole = _whole(path, folder_fd)
+    name, _, inside = whole.removeprefix(f"{host.disks.folder}/").partition("/")
+    owner = host.disks.hosts.get(name)
+    return Place(None, whole) if owner is None or owner.disk is None else Place(owner.disk, inside)
 
 
-def _outside(host: Host, place: Place) -> str | None:
+def _outside(host: HostFiles, place: Place) -> str | None:
     """The whole path, if it is data that a program keeps outside of its host's folder."""
-    if host._disk is None or place.folder is host._disk:
+    if host.disk is None or place.folder is host.disk:
         return None
     path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
-    if any(f"{path}/".startswith(f"{scratch}/") for scratch in host._handles.scratch):
+    if any(f"{path}/".startswith(f"{scratch}/") for scratch in host.handles.scratch):
         return None
     is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM))
     return path if is_data and not path.endswith(DELETED) and "/__pycache__" not in path else None
 
 
-def note_scratch(host: Host, place: Place) -> None:
+def note_scratch(host: HostFiles, place: Place) -> None:
     """A program has made this. In a sweep, what `tempfile` makes outside of the folder is scratch: a crash removes it."""
-    if host._world._sweep is None or not host._world.strict or place.folder is not None or not _outside(host, place):
+    if host.disks.sweep is None or not host.disks.is_strict() or place.folder is not None or not _outside(host, place):
         return
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and str(frame.f_globals.get("__package__")).startswith(SIMULATOR):
         frame = frame.f_back
     if frame is not None and frame.f_globals is vars(tempfile):
-        host._handles.scratch[place.path] = os.lstat(place.path)
+        host.handles.scratch[place.path] = os.lstat(place.path)
 
 
-def note_written(host: Host, place: Place) -> None:
+def note_written(host: HostFiles, place: Place) -> None:
     """A program has made or changed this."""
     if (path := _outside(host, place)) is not None:
         _note_shared(host, path)
-        host._doubts.written[path] = host._doubts.not_told[path] = None
-    elif host._disk is None and (play := host._world._sweep) is not None:
+        host.doubts.written[path] = host.doubts.not_told[path] = None
+    elif host.disk is None and (play := host.disks.sweep) is not None:
         play.relative_paths.of_the_test.add(place.path)
 
 
-def note_removed(host: Host, place: Place) -> None:
+def note_removed(host: HostFiles, place: Place) -> None:
     """A program has removed this. Nothing is left to tell of a temporary file."""
-    if host._handles.scratch.pop(place.path, None) is None and (path := _outside(host, place)) is not None:
-        if path in host._doubts.written:
-            del host._doubts.written[path]
-            host._doubts.not_told.pop(path, None)
+    if host.handles.scratch.pop(place.path, None) is None and (path := _outside(host, place)) is not None:
+        if path in host.doubts.written:
+            del host.doubts.written[path]
+            host.doubts.not_told.pop(path, None)
         else:
             note_written(host, place)
 
 
-def note_read(host: Host, place: Place) -> None:
+def note_read(host: HostFiles, place: Place) -> None:
     """A program has opened this to read it."""
-    if place.folder is host._disk:
-        host._moments.uses_files = True
+    if place.folder is host.disk:
+        host.moments.uses_files = True
     elif (path := _outside(host, place)) is not None and not path.startswith(PYTHONS) and not path.endswith(".py"):
         _note_shared(host, path)
-        host._doubts.read[path] = None
+        host.doubts.read[path] = None
 
 
-def _note_shared(host: Host, path: str) -> None:
-    for other in host._world.net.hosts.values():
-        if other is not host and path in other._doubts.written:
-            host._doubts.shared.setdefault(path, other.name)
+def _note_shared(host: HostFiles, path: str) -> None:
+    for other in host.disks.hosts.values():
+        if other is not host and path in other.doubts.written:
+            host.doubts.shared.setdefault(path, other.name)

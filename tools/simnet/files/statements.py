@@ -10,15 +10,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from shardkv.tools.simnet.base.current import for_real, host_or_none, playing, refuse
+from shardkv.tools.simnet.base.current import for_real, playing, refuse
 from shardkv.tools.simnet.base.redirects import set_in_class
 from shardkv.tools.simnet.files.databases import lmdb, pragma, real_execute, sqlite3
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.files.moments import Moments
-    from shardkv.tools.simnet.host import Host
+from shardkv.tools.simnet.files.host_files import HostFiles, files_or_none
+from shardkv.tools.simnet.files.moments import Moments
 
 MAY_COMMIT = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
 EXECUTES = ("execute", "executemany", "executescript")
@@ -99,11 +97,11 @@ def _short(sql: object) -> str:
     return text if len(text) <= 50 else f"{text[:47]}..."
 
 
-def _progress(host: Host, owner: Any) -> int | None:
+def _progress(host: HostFiles, owner: Any) -> int | None:
     """A number that changes with each commit of this connection, cursor or transaction. None in a transaction of SQLite."""
     if lmdb is not None and isinstance(owner, lmdb.Transaction):
         commits = 0
-        for database in list(host._handles.databases):
+        for database in list(host.handles.databases):
             with suppress(lmdb.Error):  # it is closed
                 commits += database.info()["last_txnid"] if isinstance(database, lmdb.Environment) else 0
         return commits
@@ -140,31 +138,36 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
     @wraps(real)
     def method(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        host = host_or_none()
-        if host is None or host._disk is None or playing.dying or not (host._in_thread or host._moments.watched):
+        host = files_or_none()
+        if (
+            host is None
+            or host.disk is None
+            or playing.dying
+            or not (host.system.pace.in_thread or host.moments.watched)
+        ):
             return real(*args, **options)
         if name in EXECUTES and cls is not sqlite3.Cursor:
             return getattr(sqlite3.Connection.cursor(args[0]), name)(*args[1:], **options)
-        if not host._in_thread or not host._disk.has_databases:
+        if not host.system.pace.in_thread or not host.disk.has_databases:
             return with_points(host, *args, **options)
         before = _progress(host, args[0])
-        with _no_waiting(args[0]) if host._on_asyncio and database == "SQLite" else nullcontext():
+        with _no_waiting(args[0]) if host.system.on_asyncio and database == "SQLite" else nullcontext():
             result = with_points(host, *args, **options)
         after = _progress(host, args[0])
         if after != before if after is not None else call == "commit":  # with `autocommit=False` the next one has begun
-            host._asleep_s += host._moments.sync_s()
+            host.system.pace.asleep_s += host.system.pace.sync_s()
         return result
 
-    def with_points(host: Host, /, *args: Any, **options: Any) -> Any:
+    def with_points(host: HostFiles, /, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        if host._disk is None or not (moments := host._moments).watched:
+        if host.disk is None or not (moments := host.moments).watched:
             return real(*args, **options)
-        if not host._handles.databases:
+        if not host.handles.databases:
             moments.no_point(f"calls of {database} on a database that the program did not open itself")
             return real(*args, **options)
         moments.about_to(f"in {call} of {database}")
         moments.log(f"{database}: {_short(args[1]) if name in ('execute', 'executemany') and args[1:] else call}")
-        if host._disk.has_databases:
+        if host.disk.has_databases:
             moments.no_point(f"points inside {database} (`shardkv powercut` tries them)")
         run = in_parts.get(name, _whole) if moments.swept and not moments.callbacks else _whole
         return run(moments, real, *args, **options)

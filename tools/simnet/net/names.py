@@ -5,14 +5,13 @@ from __future__ import annotations
 import ipaddress
 import socket
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import trio
 
 from shardkv.tools.simnet.base.current import this_host
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.network import Network
+from shardkv.tools.simnet.net.links import Links
+from shardkv.tools.simnet.net.ports import Ports
 
 KINDS = ((socket.SOCK_STREAM, socket.IPPROTO_TCP), (socket.SOCK_DGRAM, socket.IPPROTO_UDP), (socket.SOCK_RAW, 0))
 """What the system lists for each address."""
@@ -30,7 +29,7 @@ def _unknown(name: str, known: list[str]) -> NoReturn:
 class Names(trio.abc.HostnameResolver):
     """Looks up hosts, for Trio and for the functions of the module `socket`."""
 
-    def __init__(self, net: Network) -> None:
+    def __init__(self, net: Links) -> None:
         self.net = net
 
     def find(
@@ -60,7 +59,7 @@ class Names(trio.abc.HostnameResolver):
         return found
 
     def _addresses(self, name: str | None, family: int, flags: int) -> Iterator[str]:
-        here = this_host()
+        here = this_host().part(Ports)
         if not name:
             has_ipv6 = family == socket.AF_INET6 or any(":" in address for address in here.addresses)
             anywhere = ("0.0.0.0", "::") if flags & socket.AI_PASSIVE else ("127.0.0.1", "::1")
@@ -76,8 +75,8 @@ class Names(trio.abc.HostnameResolver):
         if name == "localhost":
             yield "::1" if family == socket.AF_INET6 else "127.0.0.1"
             return
-        host = next((host for host in self.net.hosts.values() if host.name.lower() == name), None)
-        yield from host.addresses if host else _unknown(name, list(self.net.hosts))
+        host = next((host for host in self.net._ports.values() if host.name.lower() == name), None)
+        yield from host.addresses if host else _unknown(name, list(self.net._ports))
 
     def name_of(self, address: Any, flags: int = 0) -> tuple[str, str]:
         """As `socket.getnameinfo`."""
@@ -92,7 +91,7 @@ class Names(trio.abc.HostnameResolver):
         self, host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
     ) -> Any:
         """See `trio.abc.HostnameResolver`. Takes as long as a question to another host and its answer."""
-        here = this_host()
+        here = this_host().part(Ports)
         await trio.sleep(self.net._delay(here, here) if host == b"localhost" else 2 * self.net.conditions.latency_s[0])
         return self.find(host, port, family, type, proto, flags)
 

@@ -5,16 +5,14 @@ from __future__ import annotations
 import errno
 import select
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from shardkv.tools.simnet.base.current import host_or_none, refuse
+from shardkv.tools.simnet.base.current import fail, host_or_none, refuse
 from shardkv.tools.simnet.base.standins import stands_for
+from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.base.time_calls import block
+from shardkv.tools.simnet.net.ports import Ports
 from shardkv.tools.simnet.net.sockets import FIRST_FD
-from shardkv.tools.simnet.net.waiting import fail
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
 
 INSTEAD = "use trio.lowlevel.wait_readable"
 ALWAYS_TOLD = select.POLLERR | select.POLLHUP | select.POLLNVAL
@@ -26,13 +24,13 @@ def _number(file: Any) -> int:
     return file if isinstance(file, int) else int(file.fileno())
 
 
-def _events(host: Host, fd: int) -> int:
+def _events(host: System, fd: int) -> int:
     """What `poll` says about a simulated socket."""
-    sock = host._world._sockets.get(fd)
+    sock = host.part(Ports).net._sockets.get(fd)
     return select.POLLNVAL if sock is None else sock.events()
 
 
-def _waited(host: Host, what: str, fds: list[int], seconds: float | None, really: Callable[[], Any]) -> Any:
+def _waited(host: System, what: str, fds: list[int], seconds: float | None, really: Callable[[], Any]) -> Any:
     """Nothing is ready, and the program wants to wait. Real files can become ready; a time-out counts like a sleep."""
     if any(fd >= FIRST_FD for fd in fds) or (seconds is None and not fds):
         raise refuse(f"waiting in {what}", f"it would stop all hosts; {INSTEAD}")
@@ -43,7 +41,7 @@ def _waited(host: Host, what: str, fds: list[int], seconds: float | None, really
 
 
 @stands_for(select.select)
-def _select(host: Host, read: Iterable[Any], write: Iterable[Any], odd: Iterable[Any], timeout: Any = None) -> Any:
+def _select(host: System, read: Iterable[Any], write: Iterable[Any], odd: Iterable[Any], timeout: Any = None) -> Any:
     asked = list(read), list(write), list(odd)
     real = [[file for file in files if _number(file) < FIRST_FD] for files in asked]
     ready = _real_select(real[0], real[1], real[2], 0)

@@ -7,8 +7,8 @@ import socket
 import struct
 from typing import Any
 
+from shardkv.tools.simnet.base.current import fail
 from shardkv.tools.simnet.net.tcp import BUFFER_BYTES, Options
-from shardkv.tools.simnet.net.waiting import fail
 
 LINGER = socket.SOL_SOCKET, socket.SO_LINGER
 """It is kept as its time, or as -1 if it is off."""

@@ -20,12 +20,13 @@ from typing import Any, NoReturn, TypeVar
 
 import trio
 
-from shardkv.tools.simnet.base.current import HostDown, playing, refuse, this_host
-from shardkv.tools.simnet.host import Claim
+from shardkv.tools.simnet.base.current import HostDown, fail, playing, refuse, this_host
+from shardkv.tools.simnet.net.names import Names
+from shardkv.tools.simnet.net.ports import Claim, Ports
 from shardkv.tools.simnet.net.socket_options import read_option, stored_option
 from shardkv.tools.simnet.net.tcp import End, Listener, Options
 from shardkv.tools.simnet.net.udp import UdpPort
-from shardkv.tools.simnet.net.waiting import Waitable, fail
+from shardkv.tools.simnet.net.waiting import Waitable
 
 T = TypeVar("T")
 
@@ -64,7 +65,7 @@ class Socket(RealSocket):
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         if fileno is not None:
-            if (known := this_host()._world._sockets.get(fileno)) is None or not known._is_detached:
+            if (known := this_host().part(Ports).net._sockets.get(fileno)) is None or not known._is_detached:
                 raise refuse(f"a socket from file descriptor {fileno}", "make one with socket.socket()")
             self._take_over(known, fileno)
             return
@@ -78,7 +79,7 @@ class Socket(RealSocket):
         self._proto = max(proto, 0)
         if self._proto not in (0, self._real_proto):
             raise refuse(f"a socket with the protocol {proto}", "use TCP or UDP")
-        self.host = this_host()
+        self.host = this_host().part(Ports)
         self.options = Options()
         self.waits: Waitable = UdpPort(self.host) if self._kind is socket.SOCK_DGRAM else _Unconnected()
         self._claim: Claim | None = None
@@ -90,12 +91,12 @@ class Socket(RealSocket):
         self._copies = {self._fd}
         """The open descriptors of this socket. `dup` adds one."""
         self._is_detached: bool = False
-        self.host._world._sockets[self._fd] = self
+        self.host.net._sockets[self._fd] = self
 
     def _take_over(self, other: Socket, fd: int) -> Socket:
         vars(self).update(vars(other), _fd=fd, _is_detached=False)
         self._copies.add(fd)
-        self.host._world._sockets[fd] = self
+        self.host.net._sockets[fd] = self
         return self
 
     # --- what it is ------------------------------------------------------------------------------------------------
@@ -215,7 +216,7 @@ class Socket(RealSocket):
             ip = ipaddress.ip_address(host.partition("%")[0])
         except ValueError:
             flags = socket.AI_PASSIVE if host == "" else 0
-            found = self.host._world._names.find(host or None, port, self._family, self._kind, 0, flags)
+            found = Names(self.host.net).find(host or None, port, self._family, self._kind, 0, flags)
             return self.inward(found[0][4])
         if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped:
             ip = ip.ipv4_mapped
@@ -255,7 +256,7 @@ class Socket(RealSocket):
         if self._claim is not None or isinstance(self.waits, End):
             fail(errno.EINVAL)
         both = inward[0] == "::" and not self.options.get((socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))
-        self._claim = self.host._claim(self._protocol, inward, self.options, both=both)
+        self._claim = self.host.claim(self._protocol, inward, self.options, both=both)
         if isinstance(self.waits, UdpPort):
             self._claim.user = self.waits
             self.waits.local = self._claim.address
@@ -279,7 +280,7 @@ class Socket(RealSocket):
         claim = self._bind_anywhere()
         claim.user = self.waits = Listener(max(0, backlog), self.options)
         try:
-            self.host._check("tcp", claim)
+            self.host.check("tcp", claim)
         except OSError:
             claim.user, self.waits = None, _Unconnected()
             raise
@@ -312,8 +313,8 @@ class Socket(RealSocket):
         if remote[0] in ("0.0.0.0", "::"):
             remote = ("::1" if remote[0] == "::" else "127.0.0.1", remote[1])
         bound = self._claim.address if self._claim else ("0.0.0.0", 0)
-        ip = bound[0] if bound[0] not in ("0.0.0.0", "::") else self.host._address_towards(remote[0])
-        self.waits = End(self.host, (ip, bound[1] or self.host._free_tcp_port()), remote, self.options)
+        ip = bound[0] if bound[0] not in ("0.0.0.0", "::") else self.host.address_towards(remote[0])
+        self.waits = End(self.host, (ip, bound[1] or self.host.free_tcp_port()), remote, self.options)
         self.waits.dial()
         self._connecting = True
         raise BlockingIOError(errno.EINPROGRESS, "Operation now in progress")
@@ -364,7 +365,7 @@ class Socket(RealSocket):
     def close(self) -> None:
         """See `socket.socket`."""
         if self._fd >= 0:
-            self.host._world._sockets.pop(self._fd, None)
+            self.host.net._sockets.pop(self._fd, None)
             self._copies.discard(self._fd)
             self._fd = -1
             if self._copies:
@@ -372,7 +373,7 @@ class Socket(RealSocket):
             if isinstance(self.waits, End | Listener | UdpPort):
                 self.waits.close()
             if self._claim is not None:
-                self.host._release(self._protocol, self._claim)
+                self.host.release(self._protocol, self._claim)
 
     def detach(self) -> int:
         """See `socket.socket`. The number is of no use outside of the world."""
@@ -549,8 +550,8 @@ def socket_pair(family: int | None = None, type: int = socket.SOCK_STREAM, proto
         one.connect(two.getsockname())
         two.connect(one.getsockname())
         return one, two
-    host = this_host()
-    ends = [_PairEnd(host, ("127.0.0.1", host._free_tcp_port()), ("127.0.0.1", 0), sock.options) for sock in (one, two)]
+    host = this_host().part(Ports)
+    ends = [_PairEnd(host, ("127.0.0.1", host.free_tcp_port()), ("127.0.0.1", 0), sock.options) for sock in (one, two)]
     for sock, end, other in ((one, ends[0], ends[1]), (two, ends[1], ends[0])):
         end.remote, end.peer, end.connected = other.local, other, True
         sock.waits = end
@@ -647,7 +648,7 @@ class TrioSocket(trio.socket.SocketType):
         except BlockingIOError:
             pass
         except Exception:  # tidy: it is raised again
-            if self._sock.host._net._failures_yield:
+            if self._sock.host.net._failures_yield:
                 await trio.lowlevel.cancel_shielded_checkpoint()
             raise
         else:

@@ -15,11 +15,12 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
 
-from shardkv.tools.simnet.net.waiting import Waitable, fail, would_block
+from shardkv.tools.simnet.base.current import fail
+from shardkv.tools.simnet.net.waiting import Waitable, would_block
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.network import Address
+    from shardkv.tools.simnet.net.links import Address
+    from shardkv.tools.simnet.net.ports import Ports
 
 BUFFER_BYTES = 128 << 10
 """What each side keeps for a program that does not write or read yet, unless it sets SO_SNDBUF or SO_RCVBUF."""
@@ -97,10 +98,10 @@ class End(Waitable):
     arrive in their order; each has one event with the current `_epoch`, unless `_stalled`.
     """
 
-    def __init__(self, host: Host, local: Address, remote: Address, options: Options) -> None:
+    def __init__(self, host: Ports, local: Address, remote: Address, options: Options) -> None:
         super().__init__()
         self.host = host
-        self.net = host._net
+        self.net = host.net
         self.local = local
         self.remote = remote
         self.label = f"{host.name}:{local[1]}"
@@ -134,7 +135,7 @@ class End(Waitable):
         self._heard_at = 0.0
         self._probes = self._prober = 0
         """How many questions whether it is still there are unanswered; the number of the latest timer for them."""
-        host._ends[self] = None
+        host.ends[self] = None
 
     # --- connecting ------------------------------------------------------------------------------------------------
 
@@ -146,13 +147,13 @@ class End(Waitable):
         arrives = self.net._delay(self.host, target)
         self.net._clock.later(arrives, partial(self._knock, target, tries, arrives))
 
-    def _knock(self, target: Host, tries: int, took: float) -> None:
+    def _knock(self, target: Ports, tries: int, took: float) -> None:
         """The first packet is there, if nothing was in its way. An answer that would be lost counts as a lost packet."""
         net = self.net
         if self.dead:
             return
-        listener = target._listener_at(self.remote) if target.up else None
-        lost = not target.up or not net.reaches(self.host, target) or not net.reaches(target, self.host)
+        listener = target.listener_at(self.remote) if target.power.up else None
+        lost = not target.power.up or not net._reaches(self.host, target) or not net._reaches(target, self.host)
         full = listener is not None and len(listener.queue) > listener.backlog
         if lost or full or net._loses(self.host, target) or net._loses(target, self.host):
             pause = CONNECT_RETRY_S * 2 ** (tries - 1) - took
@@ -232,11 +233,11 @@ class End(Waitable):
             would_block()
         taken = bytes(data if len(data) <= room else data[:room])
         if taken and not self.swallowed:
-            self.host._moments.sending()
+            self.host.watcher.sending()
             self.unread += len(taken)
             self.net._carried[self.host.name, self._other.host.name] += len(taken)
             self._send_data(taken)
-            self.host._moments.sent()
+            self.host.watcher.sent()
         return len(taken)
 
     def _send_data(self, data: bytes) -> None:
@@ -305,7 +306,7 @@ class End(Waitable):
             self.abort()
         elif not self.dead:
             if not self.read_ended:
-                self.host._keep_port_busy(self.local[1])
+                self.host.keep_port_busy(self.local[1])
             self.shut_down_writing()
         self._forget_if_over()
 
@@ -337,7 +338,7 @@ class End(Waitable):
 
     def _forget_if_over(self) -> None:
         if self.closed and (self.dead or (self.write_ended and self.read_ended)):
-            self.host._ends.pop(self, None)
+            self.host.ends.pop(self, None)
 
     # --- packets -----------------------------------------------------------------------------------------------------
 
@@ -370,7 +371,7 @@ class End(Waitable):
         if epoch != self._epoch or not self._in_flight:
             return
         net, peer = self.net, self._other
-        if lost or not peer.host.up or not net.reaches(self.host, peer.host):
+        if lost or not peer.host.power.up or not net._reaches(self.host, peer.host):
             if self._in_flight[0] is RESET:  # is sent once
                 self._in_flight.clear()
             else:
@@ -386,7 +387,7 @@ class End(Waitable):
         kind = "end" if packet is FIN else "reset" if packet is RESET else "data"
         net._trace.add(kind, net._clock.now, self.label, peer.label, size)
         peer.take(packet)
-        if not net.reaches(peer.host, self.host):
+        if not net._reaches(peer.host, self.host):
             self._wait_for_answer()
         else:
             self._heard_at = net._clock.now
@@ -422,7 +423,7 @@ class End(Waitable):
         other = self._other
 
         def arrives() -> None:
-            if self.net.reaches(self.host, other.host) and not self.swallowed:
+            if self.net._reaches(self.host, other.host) and not self.swallowed:
                 self.net._trace.add("reset", self.net._clock.now, self.label, other.label)
                 other._was_reset()
 
@@ -441,7 +442,7 @@ class End(Waitable):
             return
         net, peer = self.net, self._other
         silent_s = net._clock.now - self._silent_since
-        passes = peer.host.up and net.reaches(self.host, peer.host) and net.reaches(peer.host, self.host)
+        passes = peer.host.power.up and net._reaches(self.host, peer.host) and net._reaches(peer.host, self.host)
         if not passes or net._loses(self.host, peer.host):
             if silent_s >= self.options.give_up_s - 1e-6:
                 self.fail(errno.ETIMEDOUT)
@@ -474,7 +475,7 @@ class End(Waitable):
             self._probes = 0
             net._clock.later(idle_s - quiet_s, partial(self._probe, prober))
             return
-        if peer.host.up and net.reaches(self.host, peer.host) and net.reaches(peer.host, self.host):
+        if peer.host.power.up and net._reaches(self.host, peer.host) and net._reaches(peer.host, self.host):
             if peer.gone:
                 peer.answer_with_reset()
                 return

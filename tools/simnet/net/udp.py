@@ -1,4 +1,4 @@
-"""UDP between simulated hosts: datagrams that may be lost, arrive twice or overtake each other (`network.LinkConditions`)."""
+"""UDP between simulated hosts: datagrams that may be lost, arrive twice or overtake each other (`links.LinkConditions`)."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
 
-from shardkv.tools.simnet.net.waiting import ANYWHERE, Waitable, fail, would_block
+from shardkv.tools.simnet.base.current import fail
+from shardkv.tools.simnet.net.waiting import ANYWHERE, Waitable, would_block
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.network import Address
+    from shardkv.tools.simnet.net.links import Address
+    from shardkv.tools.simnet.net.ports import Ports
 
 MOST_BYTES, MOST_BYTES_IPV6 = 65507, 65527
 """The longest datagram."""
@@ -25,10 +26,10 @@ UNREAD_BYTES = 208 << 10
 class UdpPort(Waitable):
     """A UDP socket's side of the network. `remote` is set once it is connected: then only that side is heard."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Ports) -> None:
         super().__init__()
         self.host = host
-        self.net = host._net
+        self.net = host.net
         self.local: Address = ("0.0.0.0", 0)
         self.remote: Address | None = None
         self.error = 0
@@ -52,7 +53,7 @@ class UdpPort(Waitable):
     def connect(self, remote: Address) -> None:
         """Hear only this side. A port for all addresses of its host now has the one that leads there."""
         if self.local[0] in ANYWHERE:
-            self.local = self.host._address_towards(remote[0]), self.local[1]
+            self.local = self.host.address_towards(remote[0]), self.local[1]
         self.remote = remote
 
     def send(self, data: bytes, target: Address) -> int:
@@ -67,31 +68,31 @@ class UdpPort(Waitable):
         if self.write_ended:
             fail(errno.EPIPE)
         net, host = self.net, self.net._host_at(target[0], self.host)
-        ip = self.local[0] if self.local[0] not in ANYWHERE else self.host._address_towards(target[0])
+        ip = self.local[0] if self.local[0] not in ANYWHERE else self.host.address_towards(target[0])
         source = (ip, self.local[1])
-        self.host._moments.sending()
+        self.host.watcher.sending()
         copies = 2 if self._twice(host) else 1
         for _ in range(copies):
-            if not net._loses(self.host, host) and net.reaches(self.host, host):
+            if not net._loses(self.host, host) and net._reaches(self.host, host):
                 delay_s = LOOPBACK_S if host is self.host else net._delay(self.host, host, len(data))
                 net._clock.later(delay_s, partial(self._arrive, host, target, source, data))
-        self.host._moments.sent()
+        self.host.watcher.sent()
         return len(data)
 
-    def _twice(self, host: Host) -> bool:
+    def _twice(self, host: Ports) -> bool:
         share = self.net._between(self.host, host).duplicate
         return share > 0.0 and self.net._rng.random() < share
 
-    def _arrive(self, host: Host, target: Address, source: Address, data: bytes) -> None:
+    def _arrive(self, host: Ports, target: Address, source: Address, data: bytes) -> None:
         net = self.net
-        if not host.up or not net.reaches(self.host, host):
+        if not host.power.up or not net._reaches(self.host, host):
             return
-        port = host._udp_port_at(target)
+        port = host.udp_port_at(target)
         names = f"{self.host.name}:{source[1]}", f"{host.name}:{target[1]}"
         net._trace.add("datagram", net._clock.now, *names, b"%d" % len(data))
         if port is not None and port.remote in (None, source):
             port.take(data, source)
-        elif self.remote == target and net.reaches(host, self.host):  # only a connected socket is told
+        elif self.remote == target and net._reaches(host, self.host):  # only a connected socket is told
             net._clock.later(net._delay(host, self.host), self._refused)
 
     def _refused(self) -> None:

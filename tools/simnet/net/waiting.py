@@ -16,11 +16,6 @@ ANYWHERE = ("0.0.0.0", "::")
 """The addresses that stand for all of a host's own."""
 
 
-def fail(code: int) -> NoReturn:
-    """Raise the `OSError` that a system call would raise with this number."""
-    raise OSError(code, os.strerror(code))
-
-
 class Waitable:
     """One task may wait to read, and one to write. `readable` and `writable` are what they wait for."""
 

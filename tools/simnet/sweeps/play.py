@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -16,13 +16,13 @@ from shardkv.tools.simnet.base.current import HOST
 from shardkv.tools.simnet.disk.call_log import CallLog
 from shardkv.tools.simnet.disk.model import LOSSES
 from shardkv.tools.simnet.disk.states import DiskState, DiskStates
+from shardkv.tools.simnet.files.folder import Folder
+from shardkv.tools.simnet.files.host_files import (
+    Disks,
+    HostFiles,
+    RelativePaths,
+)
 from shardkv.tools.simnet.files.moments import AFTER_A_RUN, AFTER_A_SEND
-from shardkv.tools.simnet.files.wrong_folder import RelativePaths
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.files.folder import Folder
-    from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.world import World
 
 OTHER_CUTS = "all combinations with the test's own power cuts"
 ONE_SIDED = "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
@@ -80,12 +80,13 @@ class Play(trio.abc.Instrument):
         """No sweep follows. So the seed decides what the test's own power cuts leave."""
         self.owns_last_cut = False
         """The test makes the point after a program's last call itself."""
-        self._begin(0, [])
+        self.begin(0, [])
 
     def __str__(self) -> str:
         return ",".join(map(str, self.cuts))
 
-    def _begin(self, seed: int, made: list[str]) -> None:
+    def begin(self, seed: int, made: list[str]) -> None:
+        """A world with this seed runs it. `made` gets the names of the hosts that the test makes."""
         self.seed, self.made = seed, made
         self.found: list[Point] = []
         """The points since the last cut. After a cut, only those of that host up to its first send."""
@@ -108,16 +109,11 @@ class Play(trio.abc.Instrument):
         self._difference = self._no_state = ""
         self._recovered = False
 
-    def attach(self, world: World) -> None:
-        """Run in this world. It is strict: a crash that loses less than a real one would count as tried."""
-        self._begin(world.seed, world._made)
-        world._sweep, world.strict = self, True
-
-    def sweeps(self, host: Host) -> bool:
+    def sweeps(self, host: HostFiles) -> bool:
         """Whether this host is one of those that the sweep crashes."""
         return host.name in self.made and (not self.hosts or host.name in self.hosts)
 
-    def watches(self, host: Host) -> bool:
+    def watches(self, host: HostFiles) -> bool:
         """Whether what this host does now has points."""
         if self._difference or self._recovered or self.paused:
             return False
@@ -126,12 +122,12 @@ class Play(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
         if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
-            host._moments.after_a_turn(task)
+            host.part(HostFiles).moments.after_a_turn(task)
 
-    def reach(self, host: Host, where: str) -> bool:
+    def reach(self, host: HostFiles, where: str) -> bool:
         """A host that it watches is at a point. Returns whether it is to crash there."""
-        world, stage = host._world, len(self.struck)
-        self.found.append(point := Point(host.name, where, world.now(), world._trace.hexdigest()))
+        world, stage = host.system.simulation, len(self.struck)
+        self.found.append(point := Point(host.name, where, world.clock.now, world.trace.hexdigest()))
         number = len(self.found)
         if not where.startswith((" in fsync", " in fdatasync", " in sync", " after its file call")):
             self._check_renames(host)
@@ -146,9 +142,9 @@ class Play(trio.abc.Instrument):
             self._recovered = True
         return False
 
-    def _check_renames(self, host: Host) -> None:
+    def _check_renames(self, host: HostFiles) -> None:
         """The program goes on, and may rely on its renames."""
-        if not self.cuts and host._disk is not None and host._disk.has_one_sided_rename:
+        if not self.cuts and host.disk is not None and host.disk.has_one_sided_rename:
             self.gaps.add(ONE_SIDED)
 
     def numbers(self) -> list[int]:
@@ -156,10 +152,10 @@ class Play(trio.abc.Instrument):
         last = {point.host: point for point in self.found}
         return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
 
-    def lose_files(self, host: Host, disk: Folder) -> list[str]:
+    def lose_files(self, host: HostFiles, disk: Folder, life: int) -> list[str]:
         """A host that it sweeps has lost power, at a cut or by the test's own doing. Returns what has changed, for people."""
         cut, self._due = self._due, None
-        state, where, log = None, host._moments.where, disk.log or CallLog()
+        state, where, log = None, host.moments.where, disk.log or CallLog()
         loss = self._loss_of(host)
         self._check_renames(host)
         if cut is not None:
@@ -170,8 +166,8 @@ class Play(trio.abc.Instrument):
                 self.gaps.add(OTHER_CUTS)
         if cut is None and not where:
             self.before_checks = len(self.found)
-        rng = host._world.rng(
-            "disk", host._number, host._life, loss, *(cut.number for cut in self.cuts[: len(self.struck)])
+        rng = host.system.simulation.rng(
+            "disk", host.system.number, life, loss, *(cut.number for cut in self.cuts[: len(self.struck)])
         )
         result = disk.crash(rng, loss if loss in LOSSES or not loss else rng.choice(list(LOSSES)[2:]), state)
         if cut is not None or result:
@@ -181,16 +177,16 @@ class Play(trio.abc.Instrument):
             self.crashes.append(Crash(f"{host.name} crashes{where}", log.lines(), log.lost, result, copy))
         return result
 
-    def _loss_of(self, host: Host) -> str:
+    def _loss_of(self, host: HostFiles) -> str:
         """What a power cut leaves now. Empty if the seed decides."""
         if not self.struck:  # the test's own power cut is a point, so other runs try its other states
-            return "" if host._moments.where or self.alone else "kept"
+            return "" if host.moments.where or self.alone else "kept"
         loss = self.cuts[len(self.struck) - 1].loss
         return loss if loss == "lost" or host.name == self.struck[0].host else ""
 
-    def _state_of(self, cut: Cut, host: Host, disk: Folder) -> DiskState | None:
+    def _state_of(self, cut: Cut, host: HostFiles, disk: Folder) -> DiskState | None:
         """None if the name of the loss says it all."""
-        rng = host._world.rng("states", cut.number)
+        rng = host.system.simulation.rng("states", cut.number)
         if cut.loss in LOSSES:
             self.states = DiskStates(disk.unsynced(), rng) if cut.loss == "lost" and cut is self.cuts[-1] else None
             return None
@@ -204,13 +200,13 @@ class Play(trio.abc.Instrument):
             self._no_state = f"Point {cut.number} has no {cut.loss}."
         return found
 
-    def end(self, world: World) -> None:
+    def end(self, disks: Disks) -> None:
         """The test has ended."""
-        self.folder = str(world._folder)
+        self.folder = str(disks.folder)
         last = {point.host: point.where for point in self.found}
-        for host in filter(self.watches, () if self.cuts else world.net.hosts.values()):
+        for host in filter(self.watches, () if self.cuts else disks.hosts.values()):
             self._check_renames(host)
-            if host._disk is not None and not host._disk.is_synced() and last.get(host.name) != AFTER_A_RUN:
+            if host.disk is not None and not host.disk.is_synced() and last.get(host.name) != AFTER_A_RUN:
                 self.gaps.add(
                     f"whether the last changes of {host.name} are durable (they are not synced when the test ends: "
                     "add `host.crash()` before its checks)"
