@@ -36,6 +36,11 @@ LAYERS = {
         "checker cluster.__init__",
         "serve inspect powercut proxy",
         "harness recovery",
+        "simnet.base.own_code",
+        "simnet.base simnet.disk",
+        "simnet.net",
+        "simnet.files simnet.asyncio",
+        "simnet.sweeps",
         "machines simnet migration",
         "sim",
         "demos",
@@ -57,8 +62,8 @@ INSPECT = {
     "api": "ask judge show",
 }
 
-# World, host, network and connection are one model of a machine, and each holds the others. They may name each other's types:
-# a protocol for each would only repeat its class.
+# Inside one folder of the simulator, objects hold each other: a world and its hosts, or ports and their connections. They may
+# name each other's types, as a protocol for each would only repeat its class. Between its folders, every import counts.
 ONE_MODEL = "tools/simnet/"
 
 
@@ -120,7 +125,8 @@ def no_import_circles(tree: Tree) -> list[str]:
     """One line for each set of modules that reach each other."""
     edges: dict[str, set[str]] = {source.path: set() for source in tree.houses}
     for source, line, target in imported(tree):
-        if not (source.path.startswith(ONE_MODEL) and target.path.startswith(ONE_MODEL) and is_for_types(source, line)):
+        in_one_folder = source.path.rpartition("/")[0] == target.path.rpartition("/")[0]
+        if not (source.path.startswith(ONE_MODEL) and in_one_folder and is_for_types(source, line)):
             edges[source.path].add(target.path)
     reached = {path: reachable(edges, path) for path in edges}
     circles = {tuple(sorted(other for other in reached[path] if path in reached[other])) for path in edges}

@@ -167,6 +167,23 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         },
         "tools/simnet/a.py:1:",
     ),
+    *(
+        (
+            rule,
+            {
+                f"tools/simnet/{low}/a.py": HEAD + f"if TYPE_CHECKING:\n    import shardkv.tools.simnet.{high}\n",
+                f"tools/simnet/{high.replace('.', '/')}.py": HEAD + back,
+            },
+            f"tools/simnet/{low}/a.py:",
+        )
+        for rule, low, high, back in (
+            (layers_are_kept, "files", "host", ""),
+            (layers_are_kept, "net", "world", ""),
+            (layers_are_kept, "asyncio", "files.b", ""),
+            (layers_are_kept, "disk", "base.current", ""),
+            (no_import_circles, "net", "world", "from .net import a\n"),
+        )
+    ),
     (click_is_only_in_the_command_line, {"tools/demos/demo.py": HEAD + "import click\n"}, "tools/demos/demo.py:2:"),
     (levels_are_compared_with_features, {"tools/a.py": HEAD + "new = at.level >= 4\n"}, "tools/a.py:2:"),
     (levels_are_compared_with_features, {"tools/a.py": HEAD + "new = now > FIRST_LEVEL\n"}, "tools/a.py:2:"),

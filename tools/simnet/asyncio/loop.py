@@ -1,4 +1,4 @@
-"""The event loop that programs on an asyncio host see. `asyncio_process` runs it."""
+"""The event loop that programs on an asyncio host see. `process` runs it."""
 
 from __future__ import annotations
 

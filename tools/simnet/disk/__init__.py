@@ -1,1 +1,6 @@
-"""The disk model."""
+"""What a power cut leaves of files. It does no I/O, and needs no world: the caller tells it each change.
+
+model     files and directories, each with what is durable and what is not
+states    every state that a power cut can leave of them
+call_log  which calls a crash has lost, for reports
+"""

@@ -1,7 +1,7 @@
 """The disk of a simulated host: what programs see now, and what a crash may leave of it. No I/O.
 
 The rules are those of `shardkv.tools.powercut.disk`, which lists all states of a finished recording. This model runs beside
-a program for as long as it likes, so it keeps only what is not durable yet, and draws one state; `disk_states` lists
+a program for as long as it likes, so it keeps only what is not durable yet, and draws one state; `states` lists
 them all. It differs in three ways:
 
 * A sync can fail. As on Linux, the pages count as written then: no later sync stores them, unless they are changed again.

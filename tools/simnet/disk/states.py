@@ -1,4 +1,4 @@
-"""Every state that a power cut can leave of a disk, by the model in `disk`. No I/O.
+"""Every state that a power cut can leave of a disk, by the rules in `model`. No I/O.
 
 A `DiskState` consists of positions, not of objects or bytes. So the states that one run of a test has listed can be
 produced in its later runs.
