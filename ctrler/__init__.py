@@ -14,8 +14,8 @@ The usual change (a join, a leave or a move), in the order of its calls:
     controller      the five steps: post, move, record, put in force, clean up. Begin to read here
     attempt         moves all shards of a change: a usual, a first or a cancelled one, or a repair
     moves           one shard: it is copied, created empty, or taken back
+    copier          does the actions of a copy
     copy_progress   the rules of a shard's copy, without I/O, with the table of its transitions
-    copier          does what those rules ask for
     move_calls      each call to a group, with its retries and its reply
     cleanup         deletes the shards at their old groups
 

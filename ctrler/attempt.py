@@ -16,9 +16,10 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.cleanup import DELETE_S
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.ctrler.copy_progress import CopyProgress
+from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.fan_out import until_error
 from shardkv.ctrler.first_change import wait_for_groups
-from shardkv.ctrler.groups import RetiredGroup, ShardGroup, shards_in_state
+from shardkv.ctrler.groups import RetiredGroup, shards_in_state
 from shardkv.ctrler.move_types import MOVE_ERRORS, ChangeOutdated, Move, MoveStep, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.repairs import Repairs, skip_versions
@@ -137,9 +138,10 @@ class Attempt:
 
     # --- the other kinds ---------------------------------------------------------------------------------------------
 
-    async def first(self, groups: Sequence[ShardGroup]) -> set[int]:
+    async def first(self, directory: GroupDirectory) -> set[int]:
         """The usual change, after each of its groups has shown that it never had shards (`shardkv.ctrler.first_change`)."""
         try:
+            groups = await directory.groups(self._change.config)
             await wait_for_groups(self._change.config, groups, self._progress.note_step)
         except Unavailable as silence:
             raise ChangeOutdated("it may be cancelled by now, or have new addresses") from silence
@@ -166,8 +168,8 @@ class Attempt:
         finally:
             for shard in waiting:
                 self._progress.note_step(None, shard)
-        self._moves = []  # what is left is a change that moves nothing
-        return await self.usual()
+        self._moves = []  # the sources are lost, so `give_back` has nobody to call
+        return await self.usual()  # without moves, this only clears the steps and the trouble of earlier attempts
 
     def _copied_by_repair(self) -> list[Move]:
         """A repair's other shards are at their new owners before it is posted."""

@@ -4,7 +4,8 @@ A change has these steps:
 
 1. **Post** it: a conditional put of the record `next`. If several controllers try, one of them succeeds.
 2. **Move** its shards, each on its own (`shardkv.ctrler.attempt`).
-3. **Record** the result in the history (`config/<num>`), and the outcome for the client that asked.
+3. **Record** the result in the history (`config/<num>`), and the outcome for the client that asked. If shards stay at their
+   sources, tell those to serve them again.
 4. **Put it in force**: a conditional put of the record `current`.
 5. **Clean up**: delete the shards at their old groups (`shardkv.ctrler.cleanup`).
 
@@ -238,8 +239,8 @@ class Controller(Records):
     # --- steps 2 to 5: to carry out a posted change -------------------------------------------------------------------
 
     async def init_controller(self) -> ConfigState:
-        """If another controller left a change unfinished, finish it. Returns the state afterwards, in which no change
-        runs."""
+        """If another controller left a change unfinished, finish it. Returns the state afterwards, in which another
+        controller may have posted the next one."""
         state = await self.read_state()
         if state.running is not None:
             await self._finish(state)
@@ -305,7 +306,7 @@ class Controller(Records):
         if self.repairs().of(change.config.num) is not None:
             return await attempt.repair()
         if not old.num and self._heard is not None and not change.installs:
-            return await attempt.first(await self.directory.groups(change.config))
+            return await attempt.first(self.directory)
         return await attempt.usual()
 
     async def _record(self, change: Change, wanted: ShardConfig) -> ShardConfig:

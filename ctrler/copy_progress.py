@@ -8,7 +8,8 @@ A small shard takes PROBE, MEASURE, RESERVE, FREEZE, COPY_FROZEN, INSTALL. From 
 page is first copied while it is served (`shardkv.machine.live_pages`). If that *live copy* does not catch up, it *falls
 back*: the shard is frozen for all that is left.
 
-These are all transitions; a test compares them with the code. For each event, the first row that fits counts.
+These are all transitions. For each event, the first row that fits counts. A test compares the first three columns with
+the code.
 
     action       event        next action  when
     PROBE        probed       FREEZE       no client uses the source, as in a restore
@@ -40,8 +41,8 @@ These are all transitions; a test compares them with the code. For each event, t
     RESTART      probed       INSTALL
     any          installed    DONE
 
-The three actions that send pages also report each one: `page_read`, `page_waited` and `page_sent`. These leave the
-action as it is.
+The three actions that send pages also report each one, by the events `page_...`. These leave the action as it is, and
+`reads_on` says when it ends.
 
 The rules behind the table:
 
@@ -171,6 +172,7 @@ class CopyProgress:
 
     def probed(self, position: bytes) -> None:
         """The target has said where the copy continues."""
+        self._ends(Action.PROBE, Action.RECHECK, Action.INSTALL, Action.RESTART)
         self.position = position
         if self.action is Action.PROBE and self._has_clients:
             self.action = Action.MEASURE
@@ -181,6 +183,7 @@ class CopyProgress:
 
     def measured(self, status: ShardStatus | None, now: float) -> None:
         """The source has described the shard. If it could not, the shard counts as large."""
+        self._ends(Action.MEASURE)
         self.phase, self.size = Phase.WAITING, FROZEN_BYTES if status is None else status.size
         self._found_frozen = status is not None and status.state == "frozen"
         small = status is not None and fits_a_page(status.rows, status.size, self._page_bytes)
@@ -189,6 +192,7 @@ class CopyProgress:
 
     def noted(self, rows: int, size: int, now: float) -> None:
         """The source tracks the changes of the shard, which has so many keys and bytes."""
+        self._ends(Action.NOTE)
         self.size, self._note_at = size, now + NOTE_EVERY_S
         if not self.position and fits_a_page(rows, size, self._page_bytes):
             self.action = Action.RESERVE
@@ -200,6 +204,7 @@ class CopyProgress:
 
     def pages_ended(self, now: float) -> None:
         """The last page that was read is sent, or the target is at another position."""
+        self._ends(Action.COPY_LIVE, Action.CATCH_UP, Action.COPY_FROZEN)
         if self.action is Action.COPY_FROZEN:
             self.action = self._next_frozen()
         elif self.action is Action.CATCH_UP and self._caught_up:
@@ -209,11 +214,13 @@ class CopyProgress:
 
     def no_room(self, now: float) -> None:
         """`room_timeout_s` has passed. The pages that this wait makes necessary do not count towards a fallback."""
+        self._ends(Action.RESERVE)
         self._sent, self._caught_up = min(self._sent, self._planned), False
         self.action = self._next_live(now)
 
     def reserved(self, *, waited: bool) -> None:
         """The shard may be frozen now."""
+        self._ends(Action.RESERVE)
         if self._caught_up and is_live_position(self.position):
             self.action, self._caught_up = Action.CATCH_UP, False
         else:
@@ -221,6 +228,7 @@ class CopyProgress:
 
     def frozen(self, summary: Summary) -> None:
         """The source no longer serves the shard."""
+        self._ends(Action.FREEZE)
         if not self.position and summary.size > FROZEN_BYTES and self._can_be_live:
             self._fall_back("it was frozen before its copy began")
         self.phase, self.size, self.summary = Phase.FROZEN, summary.size, summary
@@ -228,14 +236,18 @@ class CopyProgress:
 
     def refused(self, why: str) -> None:
         """The target has not installed the copy."""
+        self._ends(Action.INSTALL)
         if self._can_be_live:
             self._fall_back("its first copy differs from the source")
         self.refusals += 1
         self.action, self.copied, self.trouble = Action.RESTART, 0, why
 
     def installed(self) -> None:
-        """The target serves the shard."""
+        """The target serves the shard. `status` also counts a shard that has left its source without a copy in this way."""
         self.action, self.phase, self.copied = Action.DONE, Phase.MOVED, self.size
+
+    def _ends(self, *actions: Action) -> None:
+        assert self.action in actions, f"this event does not end {self.action}"
 
     def _next_live(self, now: float) -> Action:
         if self._caught_up or self.fallback or is_frozen_position(self.position):
@@ -333,7 +345,7 @@ class CopyProgress:
     @property
     def holds_room(self) -> bool:
         """Whether the copy keeps the room that it has reserved."""
-        return self.action not in (Action.NOTE, Action.COPY_LIVE, Action.RESERVE, Action.DONE)
+        return self.action in (Action.CATCH_UP, Action.RECHECK, Action.FREEZE) or self.phase is Phase.FROZEN
 
     @property
     def pause_s(self) -> float:

@@ -83,7 +83,7 @@ STEPS = {
     "upgrade": remote_step("move.upgrade", "a group that is behind takes the cluster's level"),
     "keep": remote_step("move.keep", "the source of a cancelled change serves a shard again"),
 }
-"""The failpoints of each step."""
+"""The failpoints of each step. `_check_progress` says for which steps a silent group has consequences."""
 
 NOT_YET_S = 0.01
 """The pause after a peer replied that it has not applied the freeze yet."""

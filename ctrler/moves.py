@@ -89,7 +89,7 @@ class Mover:
             self.progress[move.shard] = copy
         try:
             if moved := await work(move, copy, calls):
-                copy.installed()  # `status` also counts a shard that needed no copy
+                copy.installed()
             return moved
         except UnexpectedReply:
             for group in (move.source, move.target):

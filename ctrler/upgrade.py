@@ -4,7 +4,7 @@ The level of a cluster is that of its controllers. They raise their own first, b
 each group. So a change has one level from its beginning to its end, and no group gets ahead of the controllers.
 
 **The rule**: it can stop anywhere. A group that is behind goes on serving its shards by the old rules. It is raised by
-the next upgrade, when it joins, or before a shard moves to it or from it (`shardkv.ctrler.moves`).
+the next upgrade, when it joins, or before a shard moves to it or from it (`shardkv.ctrler.move_calls`).
 """
 
 from __future__ import annotations

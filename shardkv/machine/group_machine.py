@@ -30,7 +30,7 @@ from shardkv.limits import checked_int
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import Control, VersionedMachine
 from shardkv.machine.live_pages import checked_chunk, live_reply, store_patches
-from shardkv.machine.move_refusals import ANOTHER_GROUP, wrong_copy, wrong_state
+from shardkv.machine.move_refusals import another_group, wrong_copy, wrong_state
 from shardkv.machine.pages import ROW, SESSION, CheckedPage, checked_page, read_page, shard_reply, store_rows
 from shardkv.machine.shards import (
     NO_SHARD,
@@ -142,7 +142,7 @@ class GroupMachine(VersionedMachine):
         for at in range(0, len(command.shards), 2):
             shard = int.from_bytes(command.shards[at : at + 2], "big")
             if shard >= self.shard_count(txn) or self.record(txn, shard).state not in (State.SERVING, State.FROZEN):
-                return error(Code.REFUSED, f"it does not hold shard {shard}: {ANOTHER_GROUP}")
+                return another_group(shard)
         if not self.identity(txn):
             txn.put(GROUP, _IDENTITY_KEY, dumps(command.identity))
         return [int(Code.OK), self.identity(txn)]

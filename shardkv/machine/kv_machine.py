@@ -21,7 +21,7 @@ from shardkv.codes import Code, bad_request, error
 from shardkv.config import shard_of
 from shardkv.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
 from shardkv.machine import expiry, reasons, versioned
-from shardkv.machine.move_refusals import ANOTHER_GROUP
+from shardkv.machine.move_refusals import another_group
 from shardkv.machine.notes import Notes
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
@@ -260,7 +260,7 @@ class VersionedMachine:
             return dumps(bad_request(found))
         assert not isinstance(found, KeyCommand), "those are in `versioned.APPLY`"
         if (identity := meant_for(command)) and identity != self.identity(txn):
-            return dumps(error(Code.REFUSED, ANOTHER_GROUP))
+            return dumps(another_group())
         epoch = split_epoch(command)[0]
         if (epoch or isinstance(found, Control)) and not self.enter_epoch(txn, epoch):
             return dumps(error(Code.REFUSED, REBUILT))

@@ -13,9 +13,7 @@ from shardkv.machine.shards import ShardRecord, State
 from shardkv.replies import Reply, reason_of
 from shardkv.shard_copy import Summary
 
-ANOTHER_GROUP = "this is another group with that number"
-"""How the refusal ends if a group has not the identity, or not the shards, that the controllers expect."""
-
+_ANOTHER_GROUP = "this is another group with that number"
 _NEVER_HAD_IT = "it is absent at num 0"
 _COPY_DIFFERS = "or their contents differ; the copy starts again"
 
@@ -27,9 +25,15 @@ def wrong_state(step: str, shard: int, num: int, record: ShardRecord) -> list[An
     return error(Code.REFUSED, f"{step} of shard {shard} at num {num}: {why}")
 
 
+def another_group(missing: int | None = None) -> list[Any]:
+    """The reply of a group that lacks the identity that the controllers expect, or the shard `missing`."""
+    why = "" if missing is None else f"it does not hold shard {missing}: "
+    return error(Code.REFUSED, why + _ANOTHER_GROUP)
+
+
 def has_lost_it(reply: Reply) -> bool:
     """Whether the source says that it never had the shard, or the target that it is not meant: it runs on new disks."""
-    return reply.code is Code.REFUSED and reason_of(reply).endswith((_NEVER_HAD_IT, ANOTHER_GROUP))
+    return reply.code is Code.REFUSED and reason_of(reply).endswith((_NEVER_HAD_IT, _ANOTHER_GROUP))
 
 
 def wrong_copy(shard: int, staged: Summary, wanted: Summary) -> list[Any]:

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import ctrler
 from shardkv.ctrler import copy_progress
-from shardkv.ctrler.copy_progress import LOSSES_MAX, NOTE_EVERY_S, START_AGAIN, Action, CopyProgress
+from shardkv.ctrler.copy_progress import LOSSES_MAX, NOTE_EVERY_S, START_AGAIN, URGENT_PAGES, Action, CopyProgress
 from shardkv.raftlog.features import LIVE_MOVES
 from shardkv.replies import ShardPage, ShardStatus
 from shardkv.shard_copy import EMPTY_SUMMARY, live_position
@@ -22,6 +22,7 @@ LIVE = live_position(HALF, 1)
 POSITIONS = b"", LIVE, HALF, END
 TIMES = 0.0, NOTE_EVERY_S
 """Each NOTE is at 0, so the next one is due only at the second time."""
+WITH_ROOM = Action.CATCH_UP, Action.RECHECK, Action.FREEZE, Action.COPY_FROZEN, Action.INSTALL, Action.RESTART
 
 ROWS = ShardPage(bytes(PAGE), LIVE, True, patches=b"")
 DELETES = ShardPage(b"", LIVE, True, patches=b"x")
@@ -37,14 +38,19 @@ def event(name, *args, **options):
     return [(name, args, options)]
 
 
-def sent(*pages, at=None):
-    """These pages, and the end of their action at each time. With `at`, the target is there instead."""
-    events = [event("page_sent", page, page.last if at is None else at, None, PAGE)[0] for page in pages]
-    return [events + event("pages_ended", now) for now in TIMES]
+def sent(copy, page, at=None):
+    """The page, at each time and as a first or a later one, and then the end of its action if the copy says so. With
+    `at`, the target is there instead."""
+    one = event("page_sent", page, page.last if at is None else at, None, PAGE)
+    ends = {
+        now for now, count in product(TIMES, (1, URGENT_PAGES)) if at is not None or not copy.reads_on(page, count, now)
+    }
+    goes_on = at is None and copy.reads_on(page, 1, 0.0)
+    return [one + event("pages_ended", now) for now in ends] + [one] * goes_on
 
 
 def answers(copy):
-    """What can come of the action without a fault. Clients may write at any speed."""
+    """What can come of the action without a fault. Clients may write at any speed, even until the source's notes overflow."""
     match copy.action:
         case Action.PROBE | Action.RECHECK:
             return [event("probed", copy.position)]
@@ -56,13 +62,13 @@ def answers(copy):
         case Action.NOTE:
             return [event("noted", 0, size, 0.0) for size in (SMALL, LARGE)]
         case Action.COPY_LIVE | Action.CATCH_UP:
-            return [*sent(ROWS), *sent(DELETES), *sent(CAUGHT_UP), *sent(ROWS, CAUGHT_UP)]
+            return [events for page in (ROWS, DELETES, CAUGHT_UP, START_AGAIN) for events in sent(copy, page)]
         case Action.RESERVE:
             return [event("reserved", waited=waited) for waited in (False, True)]
         case Action.FREEZE:
             return [event("frozen", EMPTY_SUMMARY._replace(last=END))]
         case Action.COPY_FROZEN:
-            return sent(FROZEN_AFTER[copy.position])
+            return sent(copy, FROZEN_AFTER[copy.position])
         case Action.INSTALL:
             return [event("installed")]
     return []
@@ -77,7 +83,10 @@ def faults(copy):
             return [event("measured", None, 0.0)]
         case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
             late = ROWS._replace(last=live_position(HALF, 0))
-            return [*sent(START_AGAIN), *(events for position in POSITIONS for events in sent(late, at=position))]
+            return [
+                *sent(copy, START_AGAIN),
+                *(events for position in POSITIONS for events in sent(copy, late, at=position)),
+            ]
         case Action.RESERVE if copy.waits_for_room and copy.room_timeout_s < inf:
             return [event("no_room", copy.room_timeout_s)]
         case Action.INSTALL:
@@ -108,11 +117,13 @@ def search():
         copy = left.pop()
         usual, following = answers(copy), follows[state_of(copy)]
         assert usual or copy.action is Action.DONE
+        assert copy.holds_room == (copy.action in WITH_ROOM), "it would wait for itself, or freeze beyond the limit"
         for number, events in enumerate(usual + faults(copy)):
             after = clone(copy)
             for name, args, options in events:
                 getattr(after, name)(*args, **options)
-            transitions.add(("any" if name == "installed" else copy.action.name, name, after.action.name))
+            if name != "page_sent":
+                transitions.add(("any" if name == "installed" else copy.action.name, name, after.action.name))
             if (state := state_of(after)) not in follows:
                 follows[state] = set()
                 left.append(after)
@@ -132,6 +143,36 @@ def test_the_written_table_has_exactly_the_transitions_of_the_code(search):
     assert (
         set(re.findall(r"^ +(any|[A-Z_]+) +([a-z_]+) +([A-Z_]+)", copy_progress.__doc__, re.MULTILINE)) == transitions
     )
+
+
+def live_copy():
+    copy = CopyProgress(PAGE, LIVE_MOVES, len, has_clients=True)
+    copy.probed(b"")
+    copy.measured(None, 0.0)
+    copy.noted(0, LARGE, 0.0)
+    return copy
+
+
+def test_pages_that_wait_for_a_frozen_shard_lead_to_a_fallback_but_much_later():
+    copy, fallbacks = live_copy(), []
+    for _ in range(10 * LARGE):
+        copy.page_waited()
+        copy.page_sent(ROWS, LIVE, None, PAGE)
+        fallbacks.append(copy.fallback)
+    assert not fallbacks[LARGE] and fallbacks[-1]
+
+
+def test_after_a_page_without_rows_the_rows_come_first():
+    copy, turns = live_copy(), []
+    for page in (DELETES, ROWS, DELETES):
+        copy.page_read(page)
+        turns.append(copy.rows_first)
+    assert turns == [True, False, True]
+
+
+def test_an_event_of_another_action_cannot_lead_to_an_install_before_the_freeze():
+    with pytest.raises(AssertionError, match="COPY_LIVE"):
+        live_copy().probed(b"")
 
 
 def test_the_map_of_the_package_names_each_module():

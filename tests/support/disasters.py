@@ -15,7 +15,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 
 DEADLINE_S = 30
 KILLED_AFTER_ONE_SHARD = """
-import shardkv.ctrler.moves
+import shardkv.ctrler.move_calls
 from shardkv.store.failpoints import arm
 from shardkv.tools.cli.main import main
 arm("move.install.done=kill")

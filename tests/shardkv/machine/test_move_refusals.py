@@ -5,7 +5,7 @@ import pytest
 from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.move_refusals import has_lost_it, is_wrong_copy
-from shardkv.protocol import DeleteShard, Freeze, Install, encode_command, for_group
+from shardkv.protocol import DeleteShard, Freeze, Identify, Install, encode_command, for_group
 from shardkv.raftlog.machine import plain
 from shardkv.replies import decode_reply
 from shardkv.shard_copy import EMPTY_SUMMARY
@@ -22,6 +22,11 @@ DIFFERS = "shard 0: 0 rows, 0 sessions staged, not the source's 1, 0, or their c
         ([FREEZE], "freeze of shard 0 at num 2: it is absent at num 0", True),
         ([for_group(7, INSTALL)], "this is another group with that number", True),
         ([encode_command(DeleteShard(0, 1)), FREEZE], "freeze of shard 0 at num 2: it is deleted at num 1", False),
+        (
+            [encode_command(Identify(7, bytes(2)))],
+            "it does not hold shard 0: this is another group with that number",
+            True,
+        ),
         ([INSTALL], DIFFERS, False),
     ],
 )
