@@ -30,6 +30,7 @@ What these use:
     groups          the clients of groups
     directory       the addresses of groups
     identities      which group bears a number
+    refusals        the words of refusals on which callers act
     fan_out         the same work for several groups or shards
 
 Other work:

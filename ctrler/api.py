@@ -75,19 +75,6 @@ from shardkv.shell import command
 REQUEST_BYTES = 16
 """The length of a request id."""
 
-_WAS_CANCELLED = "was cancelled"
-"""In the reason why a change was refused. The reply has only the text, so these words are a part of the protocol."""
-
-
-def cancelled_text(subject: str, rest: str) -> str:
-    """The reason for the refusal of a change that was cancelled."""
-    return f"{subject} {_WAS_CANCELLED}{rest}"
-
-
-def says_cancelled(reason: str) -> bool:
-    """Whether a refusal's reason is from `cancelled_text`."""
-    return _WAS_CANCELLED in reason
-
 
 # --- the calls -------------------------------------------------------------------------------------------------------
 

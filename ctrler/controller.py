@@ -34,7 +34,7 @@ from shardkv.client.group_caller import ATTEMPT_S, another_format
 from shardkv.client.router import Routing
 from shardkv.codes import Code
 from shardkv.config import NOBODY, NSHARDS, ShardConfig
-from shardkv.ctrler.api import PastConfig, Repair, cancelled_text
+from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.attempt import Attempt, ChangeProgress
 from shardkv.ctrler.cleanup import DELETE_S, Cleaner
 from shardkv.ctrler.config_store import (
@@ -59,6 +59,7 @@ from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, refuse_a_pa
 from shardkv.ctrler.groups import held_shards
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, MoveStep, SourceEmptied, UnexpectedReply
 from shardkv.ctrler.records import ConfigState, Records, num_of
+from shardkv.ctrler.refusals import cancelled_text
 from shardkv.ctrler.repairs import REBUILD, REPAIRS, Repairs, pack_repairs, require_living, unpack_repairs
 from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.upgrade import admit_group
@@ -487,11 +488,11 @@ def _outcome(change: Change, decided: ShardConfig, emptied: Mapping[int, int]) -
         return ChangeOutcome(num)
     stay = [(gid, had) for gid, had in zip(asked.shards, decided.shards, strict=True) if gid != had]
     if lost := emptied.get(num):
-        why = f": group {lost} has lost its data; run `{command('shardkv recover', lost)}`"
+        why = f"group {lost} has lost its data; run `{command('shardkv recover', lost)}`"
     elif change.cancelled is Cancel.SILENCE:
-        why = ": a group did not accept its new shards, for example because it was unreachable or out of space"
+        why = "a group did not accept its new shards, for example because it was unreachable or out of space"
     elif change.cancelled or any(gid != NOBODY for gid, _ in stay):
         why = ""
     else:
-        why = f": groups {sorted({had for _, had in stay})} still hold keys"
-    return ChangeOutcome(num, cancelled_text(f"change {num}", why))
+        why = f"groups {sorted({had for _, had in stay})} still hold keys"
+    return ChangeOutcome(num, cancelled_text(num, why))

@@ -27,6 +27,7 @@ from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.fan_out import for_all, in_turns, with_each
 from shardkv.ctrler.first_change import DUE_TEXT
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
+from shardkv.ctrler.refusals import silent_text
 from shardkv.ctrler.repairs import GAP, REBUILD
 from shardkv.ctrler.upgrade import raise_cluster, raise_group
 from shardkv.errors import Refused, Unavailable
@@ -303,10 +304,8 @@ class Rebuild:
             raise refusals[0]
         if silent := sorted(groups.keys() - found.keys()):
             options = command("", lost=silent)
-            raise Refused(
-                f"no answer from {listed('group', silent)} in {GROUP_S:g} s: start a majority of the peers and try again, "
-                f"or go on with {options}"
-            )
+            advice = f"start a majority of the peers and try again, or go on with {options}"
+            raise Refused(silent_text(listed("group", silent), GROUP_S, advice))
         return dict(sorted(found.items()))
 
     def _story(self, found: Collection[int], members: Collection[int], decision: Decision) -> str:

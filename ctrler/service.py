@@ -24,7 +24,7 @@ from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.client.router import Routing, encode_routing
 from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SERVERS, ShardConfig
-from shardkv.ctrler.api import METHODS, Control, RequestState, cancelled_text
+from shardkv.ctrler.api import METHODS, Control, RequestState
 from shardkv.ctrler.config_store import (
     CURRENT,
     NEXT,
@@ -46,6 +46,7 @@ from shardkv.ctrler.groups import ANSWER_S
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
 from shardkv.ctrler.recovery import pass_on, recover, retire
+from shardkv.ctrler.refusals import CANCELLED_EARLY
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
@@ -431,7 +432,7 @@ class ControllerService:
 
     async def _refuse(self, waiting: QueuedChange) -> None:
         """Cancel a change that has not begun. The outcome is recorded, since the client may ask the next leader."""
-        why, reply = cancelled_text("it", " before it began"), error(Code.MAYBE, REPLACED)
+        why, reply = CANCELLED_EARLY, error(Code.MAYBE, REPLACED)
         self._queue.remove(waiting)
         self._cancelled.append(waiting)
         try:

@@ -4,6 +4,7 @@ import pytest
 
 from shardkv.client.session import failure_of
 from shardkv.codes import is_unknown_method, unknown_method
+from shardkv.ctrler import refusals
 from shardkv.failures import FAILED
 from shardkv.limits import COMMAND_ITEMS
 from shardkv.machine.reasons import Reason, impossible, in_words
@@ -68,6 +69,21 @@ def test_a_recovery_from_several_sources_does_not_tell_that_of_an_unnamed_shard(
     found = [source_of(f"{MANY}; {one}", shard) for shard in (1, 21, 31)]
     assert found == [Taken(is_empty=True), Taken(), Taken(1, LogId(3, 17))]
     assert source_of(one, 1) is None and not may_have(one, 1)
+
+
+@pytest.mark.parametrize(
+    ("cause", "released"), [("", "change 4 was cancelled"), ("a: b", "change 4 was cancelled: a: b")]
+)
+def test_the_outcome_of_a_cancelled_change(cause, released):
+    assert refusals.cancelled_text(4, cause) == released and refusals.cause_in(released) == cause
+    assert refusals.says_cancelled(released) and refusals.says_posted(released)
+
+
+def test_other_refusals_of_the_controllers():
+    early, silent = "it was cancelled before it began", "no answer from group 1 in 5 s: start it"
+    assert (early, silent) == (refusals.CANCELLED_EARLY, refusals.silent_text("group 1", 5.0, "start it"))
+    assert refusals.says_cancelled(early) and not refusals.says_posted(early) and not refusals.says_silent(early)
+    assert refusals.says_silent(silent) and not refusals.says_cancelled(silent)
 
 
 def test_the_senders_of_operations(tmp_path):

@@ -42,6 +42,14 @@ LOOK_S = 0.1
 EMPTY = Source(NO_COPY, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
 
 
+class NoMember(Refused):
+    """The group `gid`, which is named as lost, is not in the configuration."""
+
+    def __init__(self, gid: int) -> None:
+        super().__init__(f"group {gid} is no member of the configuration, and so has no shards")
+        self.gid = gid
+
+
 @dataclass
 class Plan:
     """Where each shard of the lost groups comes from. `held` is {shard: member} for those whose last copy is at a member.
@@ -130,7 +138,7 @@ class Recovery:
         if not current.num:
             raise Refused("the controllers have no configuration: run `shardkv ctrl rebuild` first")
         if strangers := lost - routing.addresses.keys() - retired:
-            raise Refused(f"group {min(strangers)} is no member of the configuration, and so has no shards")
+            raise NoMember(min(strangers))
         if not lost & routing.addresses.keys():
             return None
         plan, repairs = Plan(), Repairs(retired=frozenset(retired), made=tuple(made))

@@ -3,7 +3,6 @@ move shards, all at once. Some of them crash or are cut off in the middle."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -13,8 +12,8 @@ from typing import NamedTuple, Protocol
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import says_cancelled
 from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.refusals import says_cancelled, says_posted
 from shardkv.errors import KvError, Refused
 from shardkv.tools.sim.cluster import SimCluster, SimController
 from shardkv.tools.swarm.shape import Shape
@@ -111,7 +110,7 @@ class AskedController:
                 failed = error
             nursery.cancel_scope.cancel()
         late, self._late = self._late, None
-        if isinstance(failed, Refused) and not re.match(r"change \d+ was cancelled", str(failed)):
+        if isinstance(failed, Refused) and not says_posted(str(failed)):
             self._answers.append(Answer(request, 0))
             self._late = send
         if late is not None:

@@ -19,9 +19,10 @@ import trio
 
 from shardkv.client.router import FRESH_S, Routing
 from shardkv.ctrler import api
+from shardkv.ctrler.refusals import says_silent
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.tools.recovery.copies import Source
-from shardkv.tools.recovery.recovery import Recovery
+from shardkv.tools.recovery.recovery import NoMember, Recovery
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE
@@ -218,7 +219,7 @@ class Operations:
                 await api.rebuild(site.control(), groups, sorted(site.lost), patience_s)
                 return
             except Refused as refusal:
-                if "no answer from" not in str(refusal):
+                if not says_silent(str(refusal)):
                     raise OperationBroken(f"the rebuild is refused: {refusal}") from refusal
             except KvError:
                 continue
@@ -240,11 +241,11 @@ class Operations:
                         await recovery.carry_out(plan, site.addresses(to if not others or rng.random() < 0.5 else []))
                         self._nemesis.happened("operations: a group is recovered")
                 except Refused as refusal:
-                    reasons = ["again", "does not answer"]
-                    if "is no member" in str(refusal):  # right only if that group's leave has ended meanwhile
-                        still = self._lost_in(await site.control().routing())
-                        reasons += [f"group {gid} is no member" for gid in lost if gid not in still]
-                    if not any(words in str(refusal) for words in reasons):
+                    if isinstance(refusal, NoMember):  # right only if that group's leave has ended meanwhile
+                        is_right = refusal.gid not in self._lost_in(await site.control().routing())
+                    else:  # an operator has only the message, too
+                        is_right = any(words in str(refusal) for words in ("again", "does not answer"))
+                    if not is_right:
                         raise OperationBroken(f"the recovery of {lost} is refused: {refusal}") from refusal
             await trio.sleep(0.1)
 

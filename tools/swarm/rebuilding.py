@@ -23,6 +23,7 @@ from shardkv.ctrler.config_store import CLEANED, CURRENT, Cleanup, config_key, p
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.move_types import UnexpectedReply
+from shardkv.ctrler.refusals import says_silent
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
@@ -186,7 +187,7 @@ class Rebuilding:
                 await rebuild(client, addresses_of(self._old), lost, patience_s)
                 return
             except Refused as refusal:
-                if "no answer from" not in str(refusal):
+                if not says_silent(str(refusal)):
                     raise RebuildBroken(f"the rebuild is refused: {refusal}") from refusal
             except KvError:
                 patience_s = 60.0

@@ -24,6 +24,7 @@ from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
+from shardkv.ctrler.refusals import cause_in
 from shardkv.places import peer_name
 from shardkv.tools.inspect.answers import (
     ConfigRecord,
@@ -462,7 +463,7 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
     for record in (record for trace in traces for record in trace.stored):
         config = replace(_known_from(record), posted_ms=record.time_ms or None, finished=record.num <= current)
         config.in_force_ms = (record.end_ms or None) if config.finished else None
-        config.cancelled = record.why.partition(": ")[2] or (CANCELS["yes"] if record.why else "")
+        config.cancelled = cause_in(record.why) or (CANCELS["yes"] if record.why else "")
         yield config
 
 
