@@ -231,7 +231,7 @@ def without_secrets(text: str) -> str:
 
 def _lookalike(text: str, message: str) -> str:
     """A hint, if the line that the parser names was copied from a page, or has a word processor's quotes and spaces."""
-    at = re.search(r"at line (\d+)", message)
+    at = re.search(r"at line (\d+)", message)  # tidy: tomllib's words
     line = text.split("\n")[int(at[1]) - 1] if at else ""
     if line.lstrip().startswith("```"):
         return "; remove the lines with ```, which are Markdown"

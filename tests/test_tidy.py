@@ -28,6 +28,7 @@ from tests.tidy_rules import (
     levels_are_compared_with_features,
     no_path_of_one_machine,
     no_registry_host,
+    no_sentence_is_searched_for,
     no_sleep_in_tests,
     no_test_file_is_imported,
     nothing_is_unpickled_or_evaluated,
@@ -307,6 +308,10 @@ PLANTS: list[tuple[Rule, Files, str]] = [
             "shlex.join(words)",
             "from shlex import quote",
         )
+    ),
+    *(
+        (no_sentence_is_searched_for, {"store/a.py": f"{HEAD}{line}\n{line}  # tidy: LMDB's words\n"}, "store/a.py:2:")
+        for line in ('"is full" in str(error)', 'why.endswith((FULL, f"{name} is full"))', 're.match("is full", why)')
     ),
     (no_registry_host, {"Makefile": "a:\n\tpip -i https://" + "pypi." + "org/x\n"}, "Makefile:2:"),
     (nothing_left_for_later, {"store/a.py": HEAD + "# TO" + "DO: later\n"}, "store/a.py:2:"),

@@ -412,6 +412,39 @@ def levels_are_compared_with_features(tree: Tree) -> list[str]:
     return wrong
 
 
+def no_sentence_is_searched_for(tree: Tree) -> list[str]:
+    """Its writer could be reworded without its reader. Use an attribute or a subclass; for text that is sent or stored, one
+    name for both. The words of another program need `# tidy: whose they are`."""
+    wrong = []
+    for source in tree.houses:
+        if source.path in MAY_SEARCH:
+            continue
+        for node in source.nodes:
+            if isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In | ast.NotIn):
+                wanted = node.left
+            elif isinstance(node, ast.Call) and node.args and called(node.func) in SEARCHES:
+                wanted = node.args[0]
+            else:
+                continue
+            if has_words(wanted) and not re.search(r"# tidy: \S", source.line(node.lineno)):
+                wrong.append(source.found(node.lineno, "looks for words that are meant for people"))
+    return wrong
+
+
+# The first reads errors of Trio and asyncio. The others read `where`, which names a crash point.
+MAY_SEARCH = ("tools/simnet/asyncio/standins.py", "tools/simnet/host.py", "tools/simnet/sweeps/play.py")
+SEARCHES = ("startswith", "endswith", "find", "match", "fullmatch", "search")
+
+
+def has_words(node: ast.expr) -> bool:
+    match node:
+        case ast.Tuple(elts=parts) | ast.JoinedStr(values=parts):
+            return any(map(has_words, parts))
+        case ast.Constant(value=str(text)):
+            return re.search("[a-z] [a-z]| [a-z]+ ", text) is not None
+    return False
+
+
 def exceptions_are_named(tree: Tree) -> list[str]:
     """A catch of everything needs its reason on its line: `# tidy: the reason`."""
     wrong = []
@@ -581,6 +614,7 @@ RULES: tuple[Rule, ...] = (
     top_level_is_known,
     nothing_is_unpickled_or_evaluated,
     levels_are_compared_with_features,
+    no_sentence_is_searched_for,
     exceptions_are_named,
     nothing_new_is_raised_in_except_star,
     no_sleep_in_tests,

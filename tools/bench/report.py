@@ -233,7 +233,7 @@ def warnings(facts: dict[str, object]) -> list[str]:
 
 def _processor() -> str:
     lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
-    names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
+    names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]  # tidy: Linux's
     return names[0] if names else platform.machine()
 
 

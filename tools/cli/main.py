@@ -153,7 +153,8 @@ def _run(command: click.Command) -> int:
         return 0
     except click.UsageError as error:
         where = error.ctx.command_path if error.ctx is not None else "shardkv"
-        quotes = "; text with spaces needs quotes" if "unexpected extra argument" in error.format_message() else ""
+        has_extra = "unexpected extra argument" in error.format_message()  # tidy: click's words
+        quotes = "; text with spaces needs quotes" if has_extra else ""
         warn(f"{' '.join(error.format_message().split()).removesuffix('.')}{quotes} (see `{where} --help`)")
         return error.exit_code
     except ImportError as error:

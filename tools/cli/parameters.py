@@ -99,7 +99,7 @@ def for_this_cluster(text: str) -> str:
     def completed(found: re.Match[str]) -> str:
         from shardkv.shell import command  # `get` and `put` load this module
 
-        if re.search(r" --(dir|connect|help)\b|^shardkv up --from", found[1]):
+        if re.search(r" --(dir|connect|help)\b|^shardkv up --from", found[1]):  # tidy: a command, not a sentence
             return found[0]
         place = folder or ("CLUSTER_DIR" if connect and not found[2] else None)
         return f"`{command(found[1], connect=found[2] and connect, dir=place)}`"

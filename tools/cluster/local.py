@@ -593,7 +593,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 if event.get("event") == "error":
                     found.append(f"{name} died of its own error: {str(event.get('text')).removeprefix(f'{name}: ')}")
             text = process.log_file.read_text(errors="replace") if process.log_file.exists() else ""
-            if "Traceback (most recent call last)" in text:
+            if "Traceback (most recent call last)" in text:  # tidy: Python's words
                 until = time.monotonic() + LAST_WORDS_S
                 while process.is_running() and time.monotonic() < until:
                     time.sleep(0.02)  # it is still writing them

@@ -267,7 +267,8 @@ def last_error(text: str) -> str:
         return last_line(text)
     lines = [re.sub(r"^ *\| ", "", line) for line in rest.splitlines()]  # as they stand in an exception group
     error = next((line for line in lines if line and not line.startswith(" ")), "an unknown exception")
-    places = [place for line in lines if (place := re.match(r'  File "([^"]+)", line (\d+), in (\S+)', line))]
+    matches = (re.match(r'  File "([^"]+)", line (\d+), in (\S+)', line) for line in lines)  # tidy: Python's words
+    places = [place for place in matches if place]
     return f"{error} ({places[-1][1]}, line {places[-1][2]}, in {places[-1][3]})" if places else error
 
 

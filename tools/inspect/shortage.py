@@ -39,7 +39,7 @@ def why_killed(number: int, reader: str = "the reader") -> tuple[str, int]:
 
 def why_failed(last_line: str) -> tuple[str, int]:
     """The same after an uncaught exception, from the last line of its traceback. Peers of all releases send that line."""
-    if last_line.startswith("FileNotFoundError: [Errno 2] No usable temporary directory"):
+    if last_line.startswith("FileNotFoundError: [Errno 2] No usable temporary directory"):  # tidy: Python's words
         return "the reader has no folder for temporary files: set TMPDIR where it runs", UNREACHABLE
     found = re.match(r"\w+Error: \[Errno (\d+)\]", last_line)
     if last_line.startswith("MemoryError") or (found and int(found[1]) in _ERRORS):

@@ -217,7 +217,8 @@ async def freeze_as_a_write(scene: Scene) -> None:
     freeze = Freeze(shard, config.num + 1, target, scene.cluster._servers(target), level=LEVEL)
     caller = GroupCaller(source._world.net.rpc(host), source._gid, source._addresses, rng=scene.rng)
     reply = await caller.call(Method.WRITE, [0, 0, 0, 0, encode_command(freeze)], deadline_s=None)
-    assert "is sent as MOVE" in str(reply), f"group {source._gid} took a freeze as a write: {reply}"
+    is_refused = "is sent as MOVE" in str(reply)  # tidy: this tests the message
+    assert is_refused, f"group {source._gid} took a freeze as a write: {reply}"
     assert await has(scene.cluster, "drill")
 
 

@@ -115,7 +115,7 @@ async def _busy_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
     order, wanted = [number for number, _ in turns], [number for number, fate in enumerate(fates) if fate == "stays"]
     _require(order == wanted * TURNS, f"waiters came in the order {wanted}, and got the lock in the order {order}")
     unused_s = sum(max(later - at - 0.2, 0) for at, later in pairwise([released, *(at for _, at in turns)]))
-    allowed_s = LOST_WAITERS_S if "is cut off" in fates else 0
+    allowed_s = LOST_WAITERS_S if "is cut off" in fates else 0  # tidy: a name in a list
     _require(unused_s <= allowed_s, f"a lock was unused for {unused_s:.1f} s, with the waiters {fates}")
 
 

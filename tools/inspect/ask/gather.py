@@ -94,9 +94,9 @@ def _disk(place: Path, label: str, answer: Row, digests: Digests | None) -> Disk
 
 def _kind_in_words(text: str) -> Problem:
     """For a running peer of a release before 0.6.0, which tells no kinds. It runs, so its log/ and state/ fit."""
-    if text.endswith(("when the peer runs", "the next start does it")):
+    if text.endswith(("when the peer runs", "the next start does it")):  # tidy: the words of those releases
         return "crash"
-    return "state" if text.startswith(("state/", "shard ", "the state ")) else "log"
+    return "state" if text.startswith(("state/", "shard ", "the state ")) else "log"  # tidy: the same
 
 
 def survey(places: Sequence[Path]) -> list[Disk]:
