@@ -8,8 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.errors import Refused
-from shardkv.tools.recovery.recovery import Recovery
+from shardkv.tools.recovery.recovery import NoMember, Recovery
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.nemesis import Nemesis
@@ -51,7 +50,7 @@ async def test_a_recovery_may_be_refused_only_for_the_group_that_has_just_left(r
         plans.append(sorted(recovery._lost))
         del groups[min(recovery._lost)]
         if len(plans) == 1:
-            raise Refused(f"group {refused} is no member of the configuration, and so has no shards")
+            raise NoMember(refused)
 
     monkeypatch.setattr(Recovery, "plan", plan)
     operations = object.__new__(Operations)
