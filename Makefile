@@ -150,9 +150,9 @@ test-unpinned: setup ## Run the tests with the newest packages, as users get the
 	@$(call environment,unpinned,$(BASE_PYTHON))
 	.venv/unpinned/bin/python -m pytest -m "not system and not scenario and not long" -n $(WORKERS) --dist loadgroup $(ARGS)
 
-test-release: ## Everything that a release must pass: .ci/run, the newest packages, more seeds and Pythons, and the `long` tests
+test-release: ## Everything that a release must pass: .ci/run, the newest packages, more seeds, variants and Pythons, and the `long` tests
 	.ci/run
-	@$(MAKE) --no-print-directory test-unpinned simulate test-system SYSTEM_TESTS=long
+	@$(MAKE) --no-print-directory test-unpinned simulate scenarios test-system SYSTEM_TESTS=long
 	@for version in $(OTHER_VERSIONS); do $(MAKE) --no-print-directory test-new-python NEW_VERSION=$$version || exit; done
 
 build/api/api.md: setup

@@ -165,8 +165,7 @@ async def partition_recovery_unreliable_no_clerk_5c(world: SimWorld, kind: Store
 
 
 async def partition_recovery_reliable_clerks_5c(world: SimWorld, kind: StoreKind) -> int:
-    """TestPartitionRecoveryReliableClerks5C: five times, with 5 clients that put to k0 for 60 s. They pause, see
-    `THINK_S`."""
+    """TestPartitionRecoveryReliableClerks5C: five times, with 5 clients that put to k0 for 60 s."""
     return await _partition_recovery(world, kind, 5, unreliable=False, clients=PARTITIONED_CLIENTS)
 
 

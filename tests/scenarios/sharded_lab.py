@@ -24,6 +24,8 @@ from tests.ctrler.changes import change_config_to
 from tests.scenarios.lab import Lab, LabClient, ends_within, require
 from tests.scenarios.raft_lab import log_bytes_of
 
+SOAK_S = float("inf")
+"""The longest that the clients of `with_clients` go on after the last change or fault. The labs have no such limit."""
 KEYS = 60
 """The labs' NKEYS: 5 keys a shard."""
 GROUPS = 8
@@ -219,7 +221,7 @@ async def with_clients(lab: Lab5, count: int, seconds: float, work: Callable[[],
         for client, done in zip(clients, ended, strict=True):
             nursery.start_soon(puts, client, done)
         await work()
-        await trio.sleep_until(until)
+        await trio.sleep_until(min(until, lab.world.now() + SOAK_S))
         stop.set()
         for client, done in zip(clients, ended, strict=True):
             await ends_within(done.wait, 10.0, f"the last operation of {client.name}")

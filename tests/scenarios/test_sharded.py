@@ -60,7 +60,8 @@ ONCE = [
 @pytest.mark.parametrize(
     ("name", "scenario", "kind"), ONCE, ids=lambda found: str(found) if not callable(found) else ""
 )
-def test_lab_5(name: str, scenario: Scenario, kind: StoreKind) -> None:
+def test_lab_5(name: str, scenario: Scenario, kind: StoreKind, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.scenarios.sharded_lab.SOAK_S", 1.0)  # `make scenarios` plays the whole soak
     ops, _ = play(scenario, kind)
     assert ops == OPS.get(name, ops)
 
