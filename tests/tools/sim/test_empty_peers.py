@@ -27,9 +27,9 @@ from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
+from tests.support.campaigns import CAMPAIGN
 
 Story = Callable[[SimCluster], Awaitable[None]]
-CAMPAIGN = (pytest.mark.long, pytest.mark.system)
 
 
 def play(story: Story, controllers: int = 1, replicas: int = 3, seed: int = 0) -> None:

@@ -14,10 +14,10 @@ import trio
 import shardkv
 from shardkv.client.background import closing
 from shardkv.testing import World, settle, start_cluster
+from tests.support.campaigns import CAMPAIGN
 
 pytestmark = pytest.mark.slow
 NAMES = ["Streams", "Tls", "Aiohttp", "FastApi", "WebSockets"]
-LONG = [pytest.mark.long, pytest.mark.system]
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def services():
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=LONG)])
+@pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=CAMPAIGN)])
 def test_no_confirmed_write_is_lost(services, name, seeds):
     for seed in range(2, 2 + seeds):
         services.play(name, seed)
@@ -44,7 +44,7 @@ def connected(cluster):
     return shardkv.connect(cluster.controllers, token=cluster.token, deadline_s=None)
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=LONG) for seed in range(2, 11))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=CAMPAIGN) for seed in range(2, 11))])
 def test_our_client_against_a_simulated_cluster(seed):
     async def writer(open_client, confirmed):
         async with open_client() as kv:

@@ -20,6 +20,7 @@ import pytest
 import trio
 
 from shardkv.testing import World
+from tests.support.campaigns import seed_ranges
 
 NAMES = ("a", "a", "b", "b", "c", "d", "d/a", "d/b", "e", "e/d", "e/d/a", "d/../a", "./b", "d/")
 MODES = ("rb", "wb", "ab", "xb", "r+b", "w+b", "a+b", "w", "a+", "r+", "rw", "wbt")
@@ -155,7 +156,7 @@ async def on_a_host(world, seed, results, left):
         assert everything(not_synced.folder) == after
 
 
-@pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 600), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", seed_ranges(15, 100, 600), ids=str)
 def test_file_programs_do_the_same_on_the_kernel_and_in_a_world(seeds, tmp_path, monkeypatch) -> None:
     for seed in seeds:
         (folder := tmp_path / str(seed)).mkdir()

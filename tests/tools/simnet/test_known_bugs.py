@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.campaigns import CAMPAIGN
 from tests.tools.installed import CHECKOUT, pip
 
 BUGS = {
@@ -21,9 +22,15 @@ BUGS = {
 PAGE = (CHECKOUT / "docs/testing/simulated-network.md").read_text(encoding="utf-8")
 
 
-def failing_seeds(test: str, libraries: Path | None = None) -> list[int]:
-    """Which of the first 20 seeds find something."""
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--sim-seeds", "20", "--tb=no", "-rf"]
+def named_seeds(test: str) -> list[int]:
+    """The seeds that find the bug, as the page says."""
+    (named,) = re.findall(rf"`{re.escape(BUGS[test].split()[0].replace('==', ' '))}` .* \| (.*) \|", PAGE)
+    return [int(seed) for seed in re.findall(r"\d+", named)]
+
+
+def failing_seeds(test: str, count: int, libraries: Path | None = None) -> list[int]:
+    """Which of the first `count` seeds find something."""
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--sim-seeds", str(count), "--tb=no", "-rf"]
     done = subprocess.run(
         [*command, f"tests/tools/simnet/known_bugs.py::{test}"],
         cwd=CHECKOUT,
@@ -31,7 +38,7 @@ def failing_seeds(test: str, libraries: Path | None = None) -> list[int]:
         capture_output=True,
         text=True,
     )
-    assert "20 passed" in done.stdout or "failed" in done.stdout, done.stdout + done.stderr
+    assert f"{count} passed" in done.stdout or "failed" in done.stdout, done.stdout + done.stderr
     return [int(seed) for seed in re.findall(r"^FAILED .*\[seed=(\d+)\]", done.stdout, re.MULTILINE)]
 
 
@@ -40,11 +47,13 @@ def failing_seeds(test: str, libraries: Path | None = None) -> list[int]:
 def test_an_old_bug_is_found(test: str, tmp_path: Path) -> None:
     options = ("--disable-pip-version-check", "--no-input", "--quiet", "--no-deps", "--target", str(tmp_path))
     subprocess.run([*pip(), "install", *options, *BUGS[test].split()], check=True, capture_output=True)
-    (named,) = re.findall(rf"`{re.escape(BUGS[test].split()[0].replace('==', ' '))}` .* \| (.*) \|", PAGE)
-    assert {int(seed) for seed in re.findall(r"\d+", named)} <= set(failing_seeds(test, tmp_path))
+    named = named_seeds(test)
+    assert set(named) <= set(failing_seeds(test, max(named), tmp_path))
 
 
 @pytest.mark.system
 @pytest.mark.parametrize("test", BUGS)
-def test_the_release_of_today_passes(test: str) -> None:
-    assert failing_seeds(test) == []
+@pytest.mark.parametrize("seeds", [3, pytest.param(20, marks=CAMPAIGN)])
+def test_the_release_of_today_passes(test: str, seeds: int) -> None:
+    """The sample also has each seed that finds the old bug."""
+    assert failing_seeds(test, max(seeds, *named_seeds(test))) == []

@@ -19,6 +19,7 @@ import trio
 
 from shardkv.tools.simnet import World
 from shardkv.tools.simnet.net import tcp
+from tests.support.campaigns import seed_ranges
 
 EVENTS = select.POLLIN | select.POLLOUT | select.POLLRDHUP
 OPTIONS = (
@@ -196,7 +197,7 @@ def differences(kind, seeds):
 
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", [TcpProgram, UdpProgram])
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", seed_ranges(40, 200, 1000), ids=str)
 def test_a_program_gets_the_same_answers(kind, seeds):
     found = list(differences(kind, seeds))
     assert not found, min(found, key=len)

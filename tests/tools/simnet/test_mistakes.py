@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import NotSimulated
+from tests.support.campaigns import CAMPAIGN
 from tests.support.inner_pytest import swept
 from tests.tools.simnet.mistakes import (
     SERVERS,
@@ -44,13 +45,14 @@ def test_the_mistake_is_caught_within_20_seeds(kind, backend) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kinds", TWINS, ids=lambda kinds: kinds[0].__name__)
-def test_the_twin_passes(kinds) -> None:
-    assert play_seeds(kinds, False, 200) > 1000, "the server has hardly worked"
+@pytest.mark.parametrize("seeds", [20, pytest.param(200, marks=CAMPAIGN)])
+def test_the_twin_passes(kinds, seeds) -> None:
+    assert play_seeds(kinds, False, seeds) > 5 * seeds, "the server has hardly worked"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", SERVERS)
-@pytest.mark.parametrize("seeds", [3, pytest.param(100, marks=[pytest.mark.long, pytest.mark.system])])
+@pytest.mark.parametrize("seeds", [3, pytest.param(100, marks=CAMPAIGN)])
 def test_the_twin_passes_on_asyncio(kind, seeds) -> None:
     assert play_seeds([kind], False, seeds, "asyncio") > 3 * seeds, "the server has hardly worked"
 

@@ -9,6 +9,7 @@ from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.lost_leader import FailoverBroken, LostLeader
 from shardkv.tools.swarm.shape import draw
+from tests.support.campaigns import CAMPAIGN
 
 
 def play(seed: int, *, tcp: bool = False, mixed: bool = False) -> dict[str, int]:
@@ -27,7 +28,8 @@ def play(seed: int, *, tcp: bool = False, mixed: bool = False) -> dict[str, int]
     [
         (3, False),
         (1, True),
-        pytest.param(110, False, marks=pytest.mark.slow),
+        pytest.param(25, False, marks=pytest.mark.slow),
+        pytest.param(110, False, marks=CAMPAIGN),
         pytest.param(8, True, marks=pytest.mark.slow),
     ],
 )
