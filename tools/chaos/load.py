@@ -226,8 +226,8 @@ class JudgedWorkload(Workload):
     def __init__(self, shape: KvShape | None = None, file: TextIO | None = None, model: Model | None = None) -> None:
         self.shape = shape or KvShape()
         self.verdict: Verdict | None = None
-        self._verdict_lines: list[str] = []
         """The checker's, after `judge`."""
+        self._verdict_lines: list[str] = []
         self._file = file
         self._model = model
         self._recorder = History()

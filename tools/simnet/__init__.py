@@ -19,6 +19,10 @@ Each folder imports only folders below it, also for types. So none of them knows
     disk         the model of what a power cut leaves
     base         tasks, clocks, chance, and how Python's functions are replaced
 
+Inside a folder, `host` is that folder's part of a host: `Ports` in `net`, `HostFiles` in `files`, and elsewhere
+`base.system.System`. A stand-in finds its caller's `System` with `this_host()`, and the other parts through `System.parts`.
+A module registers its stand-ins when it is imported, so `world` must import a new one.
+
 It imports Trio, what Trio itself needs, the standard library, and a few modules of ours for which the same holds
 (in `shardkv.tools.common` and `shardkv.tools.powercut`). So it could become a package of its own.
 """

@@ -6,11 +6,12 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Literal
 
-from shardkv.tools.common.cuts import Link, between, describe, partitioned
+from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partitioned
 from shardkv.tools.simnet.base.seeds import Trace
 from shardkv.tools.simnet.base.virtual_time import VirtualClock
 from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.net.links import LinkConditions, Links
+from shardkv.tools.simnet.net.ports import Ports
 
 
 class Network(Links):
@@ -29,6 +30,7 @@ class Network(Links):
     ) -> None:
         super().__init__(rng, clock, trace, conditions)
         self.hosts: dict[str, Host] = {}
+        self._blocked = CutLinks()
         self._note = note
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
@@ -74,7 +76,10 @@ class Network(Links):
 
     def reaches(self, source: Host, target: Host) -> bool:
         """Whether a packet may pass now, as far as cuts go."""
-        return self._reaches(source._ports, target._ports)
+        return not self._blocked or (source.name, target.name) not in self._blocked
+
+    def _reaches(self, source: Ports, target: Ports) -> bool:
+        return self.reaches(self.hosts[source.name], self.hosts[target.name])  # a test may have replaced that method
 
     def _swallow(self, source: str, target: str) -> None:
         """The open connections pass nothing more from one host to another, and neither kernel notices: as behind a proxy

@@ -148,7 +148,7 @@ def test_a_correction_does_not_ring_the_alarm_of_another_machine_early(monkeypat
         assert log.last == before
 
     assert not HostedMachine._alarm_checks_time
-    monkeypatch.delattr("shardkv.machine.kv_machine.VersionedMachine._alarm_checks_time")
+    monkeypatch.setattr("shardkv.machine.kv_machine.VersionedMachine._alarm_checks_time", False)
     simulate(body)
 
 

@@ -365,3 +365,13 @@ def test_random_faults_are_a_matter_of_the_seed() -> None:
     told = "\n".join(text for _, text in one._story + other._story)
     for what in ("crashes", "is killed", "is paused", "clock of", "loses a tenth", "takes up to", "cut: a"):
         assert what in told
+
+
+def test_packets_obey_a_test_that_replaces_reaches(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main(world: World) -> None:
+        server = world.host("a", echo_server)
+        monkeypatch.setattr(world.net, "reaches", lambda source, target: target is not server)
+        with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+            await ask(await trio.open_tcp_stream("a", 7))
+
+    play(main)

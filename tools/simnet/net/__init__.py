@@ -8,4 +8,6 @@ names           name resolution
 sockets         the socket objects that programs get, with their `socket_options`
 socket_calls    the stand-ins that make sockets and look up names
 polling         those for `select` and `poll`
+
+A send is also a crash point. `Ports.watcher` tells `shardkv.tools.simnet.files.moments` of it.
 """

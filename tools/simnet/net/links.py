@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
 
-from shardkv.tools.common.cuts import CutLinks, Link
+from shardkv.tools.common.cuts import Link
 from shardkv.tools.simnet.base.seeds import Trace
 from shardkv.tools.simnet.base.virtual_time import VirtualClock
 
@@ -61,7 +61,6 @@ class Links:
         self._sockets: dict[int, Socket] = {}
         """The open ones of all hosts, by descriptor."""
         self._addresses: dict[str, Ports] = {}
-        self._blocked = CutLinks()
         self._busy_until: dict[Link, float] = {}
         self._carried: Counter[Link] = Counter()
         """How many bytes programs have written to TCP connections."""
@@ -74,8 +73,8 @@ class Links:
     # --- packets -----------------------------------------------------------------------------------------------------
 
     def _reaches(self, source: Ports, target: Ports) -> bool:
-        """Whether a packet may pass now, as far as cuts go."""
-        return not self._blocked or (source.name, target.name) not in self._blocked
+        """Whether a packet may pass now, as far as cuts go. Only a `Network` has cuts."""
+        return True
 
     def _between(self, source: Ports, target: Ports) -> LinkConditions:
         """What holds in one direction."""
