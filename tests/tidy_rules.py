@@ -431,8 +431,7 @@ def no_sentence_is_searched_for(tree: Tree) -> list[str]:
     return wrong
 
 
-# The first reads errors of Trio and asyncio. The others read `where`, which names a crash point.
-MAY_SEARCH = ("tools/simnet/asyncio/standins.py", "tools/simnet/host.py", "tools/simnet/sweeps/play.py")
+MAY_SEARCH = ("tools/simnet/asyncio/standins.py",)  # it reads errors of Trio and asyncio
 SEARCHES = ("startswith", "endswith", "find", "match", "fullmatch", "search")
 
 

@@ -244,7 +244,7 @@ class Host:
             lost = self._files.disk.crash(self._world.rng("disk", self.name, self._life, self._world.now()))
         if lost:
             call, line = self._moments.last_call
-            if line is not None and " at " not in self._moments.where:
+            if line is not None and " at " not in self._moments.where:  # tidy: only so that a report has one line less
                 self._world.note(f"the last file call of {self.name} was {call}, at {line}")
             self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
 

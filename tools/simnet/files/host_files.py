@@ -48,7 +48,7 @@ class Sweeper(Protocol):
     def watches(self, host: HostFiles) -> bool:
         """Whether the host has points now."""
 
-    def reach(self, host: HostFiles, where: str) -> bool:
+    def reach(self, host: HostFiles, where: str, what: str = "") -> bool:
         """Whether the host is to crash at this point."""
 
 

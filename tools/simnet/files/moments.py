@@ -27,6 +27,9 @@ CHANCES = (0.3, 0.15, 0.05)
 WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
 """There is most to lose just before a sync is done."""
 AFTER_A_SEND = "after a send"
+AFTER_A_CALL = "after its file call"
+AROUND_A_SYNC = ("in fsync", "in fdatasync", "in sync", AFTER_A_CALL)
+"""The names of the moments at which the sync of a rename may still be under way, or come next."""
 AFTER_A_RUN = " after `host.run` has returned without any sync"
 
 
@@ -137,7 +140,7 @@ class Moments:
             self.no_point("calls in tasks that outlive their host")
             return ""
         self._uncut = None
-        return where if play.reach(self._host, where := _where(what)) else ""
+        return where if play.reach(self._host, where := _where(what), what) else ""
 
     def cut(self, where: str) -> NoReturn:
         """The sweep cuts the power."""
@@ -151,12 +154,12 @@ class Moments:
         host, (line, in_thread) = self._host, self._uncut
         if in_thread and task._next_send_fn is not None:  # it is only on its way from one thread to the next
             return
-        self._uncut, where = None, f" after its file call{f' at {line}' if line else ''}"
+        self._uncut, where = None, f" {AFTER_A_CALL}{f' at {line}' if line else ''}"
         assert host.disk is not None
         if (
             host.system.root is not None
             and (host.system.has_programs or not host.disk.is_synced())
-            and play.reach(host, where)
+            and play.reach(host, where, AFTER_A_CALL)
         ):
             self._cut_from_outside(task, where)
 

@@ -22,7 +22,7 @@ from shardkv.tools.simnet.files.host_files import (
     HostFiles,
     RelativePaths,
 )
-from shardkv.tools.simnet.files.moments import AFTER_A_RUN, AFTER_A_SEND
+from shardkv.tools.simnet.files.moments import AFTER_A_RUN, AFTER_A_SEND, AROUND_A_SYNC
 
 OTHER_CUTS = "all combinations with the test's own power cuts"
 ONE_SIDED = "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
@@ -124,12 +124,13 @@ class Play(trio.abc.Instrument):
         if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
             host.part(HostFiles).moments.after_a_turn(task)
 
-    def reach(self, host: HostFiles, where: str) -> bool:
-        """A host that it watches is at a point. Returns whether it is to crash there."""
+    def reach(self, host: HostFiles, where: str, what: str = "") -> bool:
+        """A host that it watches is at a point: `what` is its name, and `where` describes it for people.
+        Returns whether it is to crash there."""
         world, stage = host.system.simulation, len(self.struck)
         self.found.append(point := Point(host.name, where, world.clock.now, world.trace.hexdigest()))
         number = len(self.found)
-        if not where.startswith((" in fsync", " in fdatasync", " in sync", " after its file call")):
+        if what not in AROUND_A_SYNC:
             self._check_renames(host)
         if stage < len(self.expected) and point != (first := self.expected[stage][number - 1]):
             self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
@@ -138,7 +139,7 @@ class Play(trio.abc.Instrument):
             self.found, self._due = [], self.cuts[stage]
             world.note(f"the sweep is at {self._due}")
             return True
-        elif stage and where.startswith(f" {AFTER_A_SEND}"):
+        elif stage and what == AFTER_A_SEND:
             self._recovered = True
         return False
 
