@@ -17,6 +17,7 @@ from shardkv.redis import commands
 from shardkv.redis.patterns import glob
 from tests.shardkv.redis.differential import FORMS, Wire, compare, real_redis
 from tests.shardkv.served import Cluster
+from tests.support.campaigns import CAMPAIGN
 from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.system
@@ -47,7 +48,7 @@ def cluster() -> Iterator[Cluster]:
     cluster.end()
 
 
-def run(cluster: Cluster, folder: Path, seed: int) -> set[str]:
+def run(cluster: Cluster, folder: Path, seed: int, rounds: int = 1000) -> set[str]:
     def tick() -> None:
         cluster.box.time_ms = int(1000 * time.time())
 
@@ -55,12 +56,13 @@ def run(cluster: Cluster, folder: Path, seed: int) -> set[str]:
     assert token is not None
     with real_redis(folder) as theirs:
         port, protocol = cluster.redis[seed % 2], 2 + seed // 2 % 2
-        return set(compare(port, token.text, theirs, seed=seed, protocol=protocol, rounds=1000, tick=tick))
+        return set(compare(port, token.text, theirs, seed=seed, protocol=protocol, rounds=rounds, tick=tick))
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_only_listed_differences(cluster: Cluster, tmp_path: Path, seed: int) -> None:
-    seen = run(cluster, tmp_path, seed)
+@pytest.mark.parametrize("rounds", [250, pytest.param(1000, marks=CAMPAIGN)])
+def test_only_listed_differences(cluster: Cluster, tmp_path: Path, seed: int, rounds: int) -> None:
+    seen = run(cluster, tmp_path, seed, rounds)
     table, different = PAGE.split("## Commands")[1].split("\n## ")[0], PAGE.split("## What is different")[1]
     named = set(re.findall(r"`([A-Z]+)", "".join(line for line in table.splitlines() if line.startswith("|"))))
     options = {option.split()[0] for _, options in FORMS.values() for option in options}
