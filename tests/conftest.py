@@ -72,20 +72,22 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
 
 
+VIRTUAL_FOLDERS = ("crashes", "ctrler", "mutants", "scenarios", "tools/checker", "tools/sim", "tools/swarm")
+VIRTUAL_FILES = {
+    "fuzz": "fuzz",
+    "raftlog": "comparing core_random healing_groups limited_peers repeats snapshots",
+    "shardkv/client": "watching",
+    "shardkv/machine": "expiry transactions",
+    "shardkv/peer": "lock_queues",
+    "store": "lmdb_metas models",
+    "tools/chaos": "load",
+    "tools/inspect": "damage lost operated window window_after_join",
+    "tools/stories": "stories",
+    "tools/simnet": "any_order asyncio_libraries disk_states files_like_linux mistakes overlaps own_peers slow_links",
+}
 VIRTUAL = (
-    *(
-        "tests/crashes/",
-        "tests/ctrler/",
-        "tests/mutants/",
-        "tests/scenarios/",
-        "tests/tools/sim/",
-        "tests/tools/swarm/",
-    ),
-    *(f"tests/tools/simnet/test_{name}.py" for name in ("known_bugs", "mistakes", "slow_links")),
-    *(
-        f"tests/raftlog/test_{name}.py"
-        for name in ("core_random", "healing_groups", "limited_peers", "repeats", "snapshots")
-    ),
+    *(f"tests/{folder}/" for folder in VIRTUAL_FOLDERS),
+    *(f"tests/{folder}/test_{name}.py" for folder, names in VIRTUAL_FILES.items() for name in names.split()),
 )
 """Tests that wait only in virtual time, unless they are marked `process` or `system`."""
 

@@ -25,7 +25,7 @@ if [ "$1" = "$LEAVES" ]; then setsid /bin/sleep 250 & echo $! >>pids; fi
 case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;; esac
 """
 PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
-STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "scenarios", "smoke"}
+STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke"}
 STEPS |= {"test", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
 
 

@@ -13,7 +13,7 @@ from tests.scenarios.availability import LAB_5D
 from tests.scenarios.challenges import CHALLENGES
 from tests.scenarios.lab import play_in_world
 from tests.scenarios.sharded import LAB_5A, LAB_5B, LAB_5C
-from tests.scenarios.sharded_lab import KVRAFT_3, KVRAFT_5_ONE_DOWN, KVRAFT_7, KVSRV, Scenario, StoreKind
+from tests.scenarios.sharded_lab import KVRAFT_3, KVRAFT_5, KVRAFT_5_ONE_DOWN, KVRAFT_7, KVSRV, Scenario, StoreKind
 
 SEED = 5
 
@@ -67,7 +67,7 @@ def test_lab_5(name: str, scenario: Scenario, kind: StoreKind, monkeypatch: pyte
 
 
 @pytest.mark.mostly_slow
-@pytest.mark.parametrize("kind", [KVRAFT_3, KVRAFT_7], ids=str)
+@pytest.mark.parametrize("kind", [KVRAFT_3, KVRAFT_5, KVRAFT_7], ids=str)
 @pytest.mark.parametrize("name", LAB_5D)
 def test_5d(name: str, kind: StoreKind) -> None:
     ops, _ = play(LAB_5D[name], kind)

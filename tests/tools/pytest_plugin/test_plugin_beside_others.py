@@ -56,7 +56,16 @@ class Project:
 @pytest.fixture(params=[pytest.param("", id="today"), *OLD])
 def project(request: pytest.FixtureRequest, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Project:
     def install(folder: Path) -> None:
-        command = [*pip(), "install", "--quiet", "--no-input", "--target", folder, *request.param.split()]
+        command = [
+            *pip(),
+            "install",
+            "--quiet",
+            "--no-input",
+            "--no-compile",
+            "--target",
+            folder,
+            *request.param.split(),
+        ]
         done = subprocess.run(command, capture_output=True, text=True)
         if done.returncode and re.search(r"No matching distribution|NewConnectionError", done.stderr):
             pytest.skip("pip's index is not reachable")
