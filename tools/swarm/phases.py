@@ -48,6 +48,8 @@ class Calm:
     ledger: Ledger
     backups: Backups | None
     use_every_key: Callable[[], Awaitable[None]]
+    restart_limit: Callable[[], None]
+    """For a step that first prepares a fault of its own: the time to recover counts from that fault."""
 
 
 def _drill(calm: Calm) -> Steps:
@@ -95,7 +97,7 @@ def _rebuild(calm: Calm) -> Steps:
     """Not in a world with `operations`, which rebuilds controllers and changes members itself."""
     if rebuilding.has_rebuild(calm.nemesis.shape) and not operations.has_operations(calm.nemesis.shape):
         phase = rebuilding.Rebuilding(calm.nemesis, calm.clients, calm.nemesis.world.rng("rebuild"))
-        yield "the controllers are rebuilt", phase.rebuild
+        yield "the controllers are rebuilt", partial(phase.rebuild, calm.restart_limit)
         yield "the old controllers have tried their luck", phase.bring_the_old_back
         yield "the new controllers have moved a shard", phase.go_on
         yield "every key can be read and written after the rebuild", calm.use_every_key

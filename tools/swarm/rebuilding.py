@@ -6,7 +6,7 @@ back, count their numbers up beyond those of the new ones, and try to move shard
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -89,14 +89,15 @@ class Rebuilding:
         self._alive = sorted(self._old._groups.keys() - nemesis.gone)
         self._were_up: list[int] = []
 
-    async def rebuild(self) -> None:
-        """Lose the controllers, and rebuild them."""
+    async def rebuild(self, on_loss: Callable[[], None]) -> None:
+        """Lose the controllers, and rebuild them. The move before the loss can take long, if clients overload slow disks."""
         controller = self._old._controller().controller
         config = (await controller.init_controller()).current
         async with trio.open_nursery() as nursery:
             for client in self._clients:
                 nursery.start_soon(client.run)
             mid_move = await self._lose_controllers(controller, config)
+            on_loss()
             self._new = with_new_controllers(self._old)
             await self._join_is_refused(config)
             self._world.net.conditions = self._nemesis.shape.net

@@ -185,7 +185,8 @@ class Run:
         self.backups: Backups | None = None
         self.verdict = Verdict()
         self._awaited = "the cluster is set up"
-        self._whole_limit = trio.CancelScope()
+        self._whole_limit, self._step_limit = trio.CancelScope(), trio.CancelScope()
+        self._step_s = 0.0
         if story is not None:
             story(self)
 
@@ -344,7 +345,7 @@ class Run:
                     self._require(not wrong, f"peer {number} of group {group._gid}: {wrong}")
 
     async def _last_phases(self, phases: Sequence[Callable[[Calm], Steps]]) -> None:
-        calm = Calm(self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key)
+        calm = Calm(self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key, self._restart_limit)
         for phase in phases:
             if phase in COSTLY and self.world._trace.count > 2 * self.shape.events:
                 continue
@@ -371,12 +372,16 @@ class Run:
             alive.node.no_space = False
 
     async def _in_time(self, what: str, wait: Callable[[], Awaitable[None]]) -> None:
-        limit_s = CONVERGE_S + (COMMITS + 2 * self._uncommitted()) * self.shape.disk.commit_s[1]
-        self._awaited = what
-        with trio.move_on_after(limit_s) as scope, time_to_catch_up(self.nemesis, [scope, self._whole_limit]):
+        self._awaited, self._step_limit = what, trio.CancelScope()
+        self._restart_limit()
+        with self._step_limit as scope, time_to_catch_up(self.nemesis, [scope, self._whole_limit]):
             await wait()
         if scope.cancelled_caught:
-            raise self._missing(f"{limit_s:.0f} s after the last fault")
+            raise self._missing(f"{self._step_s:.0f} s after the last fault")
+
+    def _restart_limit(self) -> None:
+        self._step_s = CONVERGE_S + (COMMITS + 2 * self._uncommitted()) * self.shape.disk.commit_s[1]
+        self._step_limit.deadline = trio.current_time() + self._step_s
 
     def _missing(self, when: str) -> NoConvergence:
         """Says what the run waits for, which groups have no leader, and which peers have ended by themselves."""

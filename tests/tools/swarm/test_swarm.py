@@ -261,6 +261,13 @@ def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
 
 
 @pytest.mark.slow
+def test_the_time_for_a_rebuild_counts_from_the_loss_of_the_controllers() -> None:
+    outcome = play(970010)  # the live copy before that loss takes 41 s
+    assert outcome.verdict == "passed", outcome.text
+    assert any(mark.endswith("the controllers are rebuilt in the middle of a move") for mark in outcome.marks)
+
+
+@pytest.mark.slow
 def test_a_drill_copies_a_shard_of_many_records_twice_on_slow_disks() -> None:
     outcome = play(950110)
     assert outcome.verdict == "passed", outcome.text
