@@ -81,7 +81,7 @@ VIRTUAL_FILES = {
     "shardkv/peer": "lock_queues",
     "store": "lmdb_metas models",
     "tools/chaos": "load",
-    "tools/inspect": "damage lost operated window window_after_join",
+    "tools/inspect": "lost operated window window_after_join",
     "tools/stories": "stories",
     "tools/simnet": "any_order asyncio_libraries disk_states files_like_linux mistakes overlaps own_peers slow_links",
 }
@@ -108,6 +108,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if "used_disks" in fixtures:
             item.add_marker(pytest.mark.process)
         if item.nodeid.startswith(VIRTUAL) and not any(map(item.get_closest_marker, ("process", "system"))):
+            assert "cluster_directory" not in fixtures, f"{item.nodeid} starts real peers, so it cannot be in VIRTUAL"
             item.add_marker(pytest.mark.virtual)
         if item.get_closest_marker("mostly_slow"):
             test = item.nodeid.partition("[")[0]
