@@ -48,3 +48,6 @@ FAIR_EXPIRY: Final = 7
 """An EXPIRE removes rows from all shards in turn, not from the lowest shard first (`shardkv.machine.expiry`)."""
 LIVE_MOVES: Final = 7
 """A shard is copied to another group while it is served (`shardkv.machine.live_pages`)."""
+
+RECORDED_REQUESTS: Final = 8
+"""The cluster stores what a recovery or a new member was asked with, so it can tell a rerun from another request."""

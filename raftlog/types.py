@@ -55,7 +55,7 @@ FIRST_LEVEL = 1
 NEAR = 1 << 31
 """From `features.MEMBER_CHANGES` on, the incarnations that descend from one peer's are closer to it than this."""
 
-LEVEL = 7
+LEVEL = 8
 """The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""
 
 

@@ -14,7 +14,7 @@ import cbor2
 
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 
-FORMAT_VERSION = 8
+FORMAT_VERSION = 9
 """The newest format that this program reads. A database gets it with the first record that an older program must not
 read (`raise_stamp`)."""
 

@@ -24,8 +24,8 @@ with lmdb.open(f"{sys.argv[1]}/log", readonly=True, map_size=size, max_dbs=2, li
     meta, entries = (env.open_db(name, create=False) for name in (b"meta", b"entries"))
     with env.begin() as txn:
         stamp = payload(b"meta", b"format", txn.get(b"format", db=meta))
-        if stamp[0] not in range(2, 9):
-            sys.exit(f"this is format {stamp[0]}, not 2 to 8")
+        if stamp[0] not in range(2, 10):
+            sys.exit(f"this is format {stamp[0]}, not 2 to 9")
         (_, base), _ = payload(b"meta", b"base", txn.get(b"base", db=meta))
         for key, record in txn.cursor(entries):
             term, index, kind, level, time_ms, data = payload(b"entries", key, record)

@@ -132,7 +132,7 @@ MISTAKES = {
         "format = 3",
         ("format: is 3, but this program reads up to 2: use a newer program",),
     ),
-    "newer level": ("level = 7", "level = 8", ("level: is 8, but this program reads up to 7: use a newer program",)),
+    "newer level": ("level = 8", "level = 9", ("level: is 9, but this program reads up to 8: use a newer program",)),
     "short cluster id": ("00010203", "0001", ("cluster: must be 16 bytes",)),
     "strange store": ('"kvraft"', '"redis"', ("store: must be one of kvraft, kvsrv",)),
     "bad address": ('"127.0.0.1:20001"', '"127.0.0.1"', ("controllers:", "not host:port")),

@@ -153,10 +153,10 @@ def test_what_cannot_be_decoded_is_shown_as_it_is(peer: Path) -> None:
 def test_diagnostic_notation_shows_what_is_inside_byte_strings() -> None:
     put = Operation(7, 8, 9, 10, encode_command(Put(b"k", b"it's", 0)))
     entry = Entry(LogId(2, 5), EntryKind.COMMAND, encode_operations([put]), 99)
-    assert diagnostic(entry) == "[2, 5, 1, 7, 99, <<[[7, 8, 9, 10, <<[1, 'k', h'69742773', 0]>>]]>>]"
+    assert diagnostic(entry) == "[2, 5, 1, 8, 99, <<[[7, 8, 9, 10, <<[1, 'k', h'69742773', 0]>>]]>>]"
     assert "h'6b'" in diagnostic(entry, in_hex=True)
     other = Entry(LogId(2, 6), EntryKind.NOOP, dumps([True, None, {"a": b"\x00"}]))
-    assert diagnostic(other) == "[2, 6, 0, 7, 0, <<[true, null, {\"a\": h'00'}]>>]"
+    assert diagnostic(other) == "[2, 6, 0, 8, 0, <<[true, null, {\"a\": h'00'}]>>]"
 
 
 def test_redacted_keys_can_be_told_apart_and_nothing_else(peer: Path) -> None:
