@@ -119,7 +119,7 @@ class RequestState(StrEnum):
     CANCELLED = "cancelled"
     """It was cancelled or refused. `why` says why."""
     UNKNOWN = "unknown"
-    """There is no change for this request. The request may still be on its way."""
+    """There is no change for this request. It was dropped, or it may still be on its way."""
 
 
 def checked_request(value: Any) -> bytes:

@@ -450,7 +450,9 @@ class ControllerService:
             return RequestState.CANCELLED if outcome.cancelled else RequestState.DONE, outcome.num, outcome.cancelled
         if change is not None and change.request == wanted:
             return RequestState.RUNS, change.config.num, ""
-        return RequestState.UNKNOWN if self._waits(wanted) is None else RequestState.WAITS, 0, ""
+        alive = (one for one in self._known() if one is self._running or one.wanted())
+        waits = any(one.requests[0].args[0] == wanted for one in alive)
+        return RequestState.WAITS if waits else RequestState.UNKNOWN, 0, ""
 
     async def _status(self) -> dict[str, Any]:
         status = await self.controller.status()
@@ -473,7 +475,7 @@ class ControllerService:
             ],
             "moved": [len(moved), sum(moved)],
             "fallbacks": status.fallbacks,
-            "waiting": [waiting.requests[0].args[0] for waiting in self._queue],
+            "waiting": [waiting.requests[0].args[0] for waiting in self._queue if waiting.wanted()],
         }
 
     async def _guarded(self, work: Callable[[], Any], what: Call | str) -> list[Any]:

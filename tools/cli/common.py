@@ -292,7 +292,7 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
     return known
 
 
-def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]]) -> T:
+def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]], *, blocks: bool = True) -> T:
     """`run` for work on a running cluster."""
     from shardkv.tools.cluster.remote.running import open_cluster
 
@@ -300,7 +300,7 @@ def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T
         async with open_cluster(known) as cluster:
             return await work(cluster)
 
-    return run(opened)
+    return run(opened, blocks=blocks)
 
 
 # --- output ----------------------------------------------------------------------------------------------------------

@@ -16,11 +16,12 @@ from shardkv.tools.cli.change_progress import progress_bar, shard_lines
 from shardkv.tools.cli.common import Group, client_options, known_peers, one_line_errors, put_out, run, with_cluster
 from shardkv.tools.cli.parameters import for_this_cluster
 from shardkv.tools.cli.rebuild import rebuild, renew
-from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import MAYBE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
     from shardkv.ctrler.api import Addresses, ControllerClient, PastConfig, Repair
+    from shardkv.tools.cluster.remote.changes import Goal
 
 
 T = TypeVar("T")
@@ -35,7 +36,7 @@ SHOW_S = 0.5
 
 def ask_controllers(folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
     """The result of `work` with a client of the controllers."""
-    return with_cluster(known_peers(folder, connect), lambda cluster: work(cluster.controllers))
+    return with_cluster(known_peers(folder, connect), lambda cluster: work(cluster.controllers), blocks=False)
 
 
 @click.group(cls=Group)
@@ -166,7 +167,7 @@ def history(
 
 
 def _carry_out(
-    change: Callable[[ControllerClient, float], Awaitable[int]],
+    goal: Callable[[ControllerClient], Goal],
     folder: Path,
     connect: str | None,
     deadline: float | None,
@@ -177,9 +178,15 @@ def _carry_out(
     async def work(client: ControllerClient) -> int:
         import trio
 
+        from shardkv.errors import Maybe
+        from shardkv.tools.cluster.remote.changes import carry_out
+
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_show_progress, client)
-            num = await change(client, deadline or CHANGE_DEADLINE_S)
+            try:
+                num = await carry_out(goal(client), deadline or CHANGE_DEADLINE_S)
+            except Maybe as late:
+                fail(str(late), MAYBE)
             nursery.cancel_scope.cancel()
         return num
 
@@ -233,22 +240,14 @@ def join(
     Example: shardkv ctrl join 2
     --json: num (of the configuration that it made).
     """
-    known = _checked(addresses) or _known_addresses(folder, gid)
-    place = folder if connect is None else None
-    _carry_out(lambda client, limit: _take_in(client, gid, known, limit, place), folder, connect, deadline, as_json)
+    from shardkv.tools.cluster.remote.changes import joined
 
-
-async def _take_in(
-    client: ControllerClient, gid: int, addresses: tuple[str, ...], limit: float, folder: Path | None
-) -> int:
-    """Join. If there is no configuration yet, this group makes the first one."""
-    if (await client.query(deadline_s=limit)).num:
-        return await client.join({gid: addresses}, deadline_s=limit)
-    if folder is not None:
+    known, limit = _checked(addresses) or _known_addresses(folder, gid), deadline or CHANGE_DEADLINE_S
+    if connect is None and not ask_controllers(folder, None, lambda client: client.query(deadline_s=limit)).num:
         from shardkv.tools.cluster.procedures.new_files import refuse_if_used
 
-        await refuse_if_used(folder, gid)
-    return await client.init({gid: addresses}, deadline_s=limit)
+        run(lambda: refuse_if_used(folder, gid))
+    _carry_out(lambda client: joined(client, gid, known), folder, connect, deadline, as_json)
 
 
 def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:
@@ -284,7 +283,9 @@ def leave(gid: int, folder: Path, connect: str | None, deadline: float | None, a
     Example: shardkv ctrl leave 1
     --json: num.
     """
-    _carry_out(lambda client, limit: client.leave([gid], deadline_s=limit), folder, connect, deadline, as_json)
+    from shardkv.tools.cluster.remote.changes import left
+
+    _carry_out(lambda client: left(client, gid), folder, connect, deadline, as_json)
 
 
 @ctrl.command()
@@ -298,7 +299,9 @@ def move(shard: int, gid: int, folder: Path, connect: str | None, deadline: floa
     Example: shardkv ctrl move 3 2
     --json: num.
     """
-    _carry_out(lambda client, limit: client.move(shard, gid, deadline_s=limit), folder, connect, deadline, as_json)
+    from shardkv.tools.cluster.remote.changes import moved
+
+    _carry_out(lambda client: moved(client, shard, gid), folder, connect, deadline, as_json)
 
 
 @ctrl.command()
@@ -385,6 +388,8 @@ def request(request: str, folder: Path, connect: str | None, deadline: float | N
     state, num, why = ask_controllers(folder, connect, lambda client: client.request_state(wanted, deadline_s=limit))
     if as_json:
         put_out({"state": str(state), "num": num, "why": why})
+    elif state == "unknown":
+        click.echo("unknown: no change of this request waits, runs or has run. It was dropped, or has not arrived")
     else:
         click.echo(": ".join(part for part in (str(state), f"configuration {num}" if num else "", why) if part))
 

@@ -13,6 +13,10 @@ class TooFewPeers(ClusterError):
     """No majority of a group runs."""
 
 
+class DirectoryBusy(ClusterError):
+    """Another command holds the lock of the cluster's directory."""
+
+
 class WrongCall(ClusterError):
     """The command itself is wrong: for example, there is no such peer."""
 

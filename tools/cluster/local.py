@@ -3,7 +3,8 @@ Every `up` brings the settings of the peers up to date.
 
 **The rule**: everything can be repeated. If a method is cancelled, or the process is killed, the cluster stays as it
 is at that moment; call the method again. (A cancelled `up` first ends the peers that it started.) Methods that start
-or stop something take the lock of the directory, so two commands do not undo each other's work.
+or stop something take the lock of the directory, so two commands do not undo each other's work. They release it
+before they wait for the cluster, which may need a peer to be started.
 
 If `shardkv init` made the cluster, its peers are run by `shardkv serve`, perhaps on other machines. Then this class
 can only ask them for their state, and to end.
@@ -11,22 +12,24 @@ can only ask them for their state, and to end.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import signal
 import time
 from abc import ABCMeta
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import trio
 
+from shardkv.errors import Maybe, Unavailable
 from shardkv.failures import FAILED
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
-from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, settings_file, split_name
+from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, RUN_FOLDER, settings_file, split_name
 from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
@@ -34,7 +37,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
-from shardkv.tools.cluster.errors import ClusterError, Tell, TooFewPeers, WrongCall
+from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name, wrong_option
 from shardkv.tools.cluster.files.settings import (
@@ -61,6 +64,7 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
+from shardkv.tools.cluster.remote.changes import joined, left, reach, require_reached
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     POLL_S,
@@ -155,6 +159,9 @@ DELETED_S = 3.0
 """How long a group that has left may take to delete its shards. Then its peers are ended."""
 LAST_WORDS_S = 2.0
 """How long a peer that dies of an exception may take to write it down."""
+
+LOCK_S = 15.0
+"""How long a command waits for another one that starts or stops peers."""
 
 ASK_AGAIN_S = 0.02
 
@@ -262,11 +269,26 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         try:
             lock = take_lock(self.folder / LOCK_FILE)
         except LockHeld:
-            raise ClusterError(f"{self.folder}: another shardkv command starts or stops peers there now") from None
+            raise DirectoryBusy(f"{self.folder}: another shardkv command starts or stops peers there now") from None
         try:
             yield
         finally:
             os.close(lock)
+
+    @asynccontextmanager
+    async def _in_turn(self) -> AsyncIterator[None]:
+        """As `locked` for a cluster that exists, but wait up to `LOCK_S` for the other command."""
+        until = trio.current_time() + LOCK_S
+        with ExitStack() as held:
+            while True:
+                try:
+                    held.enter_context(self.locked(there=True))
+                    break
+                except DirectoryBusy:
+                    if trio.current_time() >= until:
+                        raise
+                await trio.sleep(ASK_AGAIN_S)
+            yield
 
     # --- to create it ------------------------------------------------------------------------------------------------
 
@@ -380,7 +402,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return report
 
     async def _up(self, layout: Layout, report: UpReport, limit_s: float) -> None:
-        with self.locked():
+        with ExitStack() as lock:
+            lock.enter_context(self.locked())
             with fork_server().load(*PEER_MODULES) as loaded:  # while the directories are created
                 manifest = self.prepare(layout)
                 gids = [gid for gid, group in manifest.groups.items() if group.active]
@@ -395,10 +418,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                                 rpc, manifest, lambda: self._start_shards(rpc, gids, report)
                             )
                     self._start_all(manifest, gids, report)
+                    if source is None:  # two commands must not copy at once
+                        lock.close()
                     with trio.fail_after(limit_s):
                         await self.wait_leaders(rpc, gids, report)
                     if source is not None:
                         manifest = await self._copy(rpc, source, manifest)
+                        lock.close()
                     with trio.fail_after(limit_s):
                         await self._publish(rpc, manifest)
                 except trio.TooSlowError:
@@ -504,7 +530,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 f"the first configuration: {'groups' if len(groups) > 1 else 'group'} {', '.join(map(str, groups))}"
             )
             await client.init(groups)
-        write_manifest(self.folder, replace(manifest, published=True))
+        async with self._in_turn():
+            write_manifest(self.folder, replace(self.manifest, published=True))
 
     async def _short_of_space(self, rpc: RpcClient) -> str:
         """The peers that accept no puts because their disks or maps are full, as the end of a sentence, or ""."""
@@ -524,7 +551,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if not self.manifest.local:
             async with open_cluster(self.manifest) as remote:
                 return await remote.stop(await remote.addresses())
-        with self.locked():
+        async with self._in_turn():
             names = self.running()
             await self._end(names)
         return names
@@ -542,7 +569,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             return
         manifest, listed = self.manifest, self.addresses()
         addresses = {name: listed.get(name) or self.address(name) for name in names}  # the second raises
-        left: list[str] = []
+        alive: list[str] = []
 
         async def end(name: str, rpc: RpcClient) -> None:
             process = self.process(name)
@@ -555,13 +582,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 if await process.wait_ended(END_S):
                     self.tell(f"{name} ended by {number.name}")
                     return
-            left.append(name)
+            alive.append(name)
 
         async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(end, name, rpc)
-        if left:
-            raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
+        if alive:
+            raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(alive))}")
 
     async def status(self) -> list[PeerRow]:
         """The state of every peer."""
@@ -639,7 +666,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def start(self, name: str, limit_s: float = USABLE_S) -> None:
         """Start one peer, and wait until it listens."""
-        with self.locked(there=True):
+        async with self._in_turn():
             gid, _ = self._numbers(name)
             if not self.manifest.local:
                 raise ClusterError(
@@ -659,7 +686,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 raise ClusterError(f"{name} runs already")
             if report.troubles:
                 raise ClusterError(report.troubles[name])
-            await self.process(name).wait_event("listening", limit_s)
+        await self.process(name).wait_event("listening", limit_s)
 
     def _must_have_floor(self, names: Sequence[str]) -> None:
         """Raise `ClusterError` if one of these peers would start, and might give out the versions of the exported cluster."""
@@ -686,18 +713,36 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def add_group(self, gid: int, replicas: int, limit_s: float = USABLE_S) -> None:
         """Start the peers of a group and let it join. The group is created if there is none. May be repeated."""
-        with self.locked(there=True):
-            await self._refuse_retired(gid)
-            manifest, report = self._start_group(gid, replicas)
+        await self._refuse_retired(gid)
+        with ExitStack() as held:
+            async with self._in_turn():
+                manifest, report = self._start_group(gid, replicas)
+                held.enter_context(self._group_lock(gid, fcntl.LOCK_SH))
             async with open_cluster(manifest) as remote:
+                with trio.move_on_after(limit_s) as election:
+                    await self.wait_leaders(remote.rpc, [gid], report)
+                if election.cancelled_caught:
+                    raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s, and was not asked to join")
+                self.tell(f"group {gid} joins")
                 try:
-                    with trio.fail_after(limit_s):
-                        await self.wait_leaders(remote.rpc, [gid], report)
-                        if gid not in (await remote.controllers.query()).groups:
-                            self.tell(f"group {gid} joins")
-                            await remote.controllers.join({gid: manifest.groups[gid].addresses})
-                except trio.TooSlowError:
-                    raise ClusterError(f"group {gid} has not joined after {limit_s:.0f} s") from None
+                    await reach(joined(remote.controllers, gid, manifest.groups[gid].addresses), limit_s)
+                except (Maybe, Unavailable) as late:
+                    raise ClusterError(f"group {gid} has not joined: {late}") from None
+
+    @contextmanager
+    def _group_lock(self, gid: int, mode: int) -> Iterator[None]:
+        """Shared by the commands that add a group, and exclusive to end its peers: a join may still be on its way.
+        The caller must hold the directory's lock when it takes this one."""
+        path = self.folder / RUN_FOLDER / f"group-{gid}.lock"
+        with inheriting_owner(path.parent, path):
+            path.parent.mkdir(exist_ok=True)
+            path.touch()
+        with path.open("r+") as file:
+            try:
+                fcntl.flock(file, mode | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise ClusterError(f"another command adds group {gid} again, so its peers keep running") from None
+            yield
 
     async def _refuse_retired(self, gid: int) -> None:
         """The peers of a group that was given up must not start, and cluster.toml must not expect them."""
@@ -731,31 +776,31 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def remove_group(self, gid: int, limit_s: float = USABLE_S) -> None:
         """Let a group leave, then end its peers. The directories stay, so it can be added again. May be repeated."""
-        with self.locked(there=True):
+        async with self._in_turn():
             await catch_up(self.folder)
-            manifest = self.manifest
-            if gid == 0 or gid not in manifest.groups:
-                known = ", ".join(str(known) for known in manifest.groups if known)
-                raise WrongCall(f"there is no shard group {gid}: there are {known}")
-            async with open_cluster(manifest) as remote:
-                try:
-                    with trio.fail_after(limit_s):
-                        client = remote.controllers
-                        routing = await client.routing()
-                        # A change that adds the group may still run. It would never end without the group's peers.
-                        groups = {*routing.current.groups, *(routing.next.groups if routing.next else ())}
-                        if groups == {gid}:
-                            raise ClusterError(f"group {gid} is the only one: its shards have nowhere to go")
-                        if gid in groups:
-                            self.tell(f"group {gid} leaves")
-                            await client.leave([gid])
-                        with trio.move_on_after(DELETED_S):
-                            while (status := await client.status())["cleaned"] < status["current"] or status["left"]:
-                                await trio.sleep(ASK_AGAIN_S)
-                except trio.TooSlowError:
-                    raise ClusterError(f"group {gid} has not left after {limit_s:.0f} s") from None
-            write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
-            await self._end(self.running(gid))
+        manifest = self.manifest
+        if gid == 0 or gid not in manifest.groups:
+            known = ", ".join(str(known) for known in manifest.groups if known)
+            raise WrongCall(f"there is no shard group {gid}: there are {known}")
+        async with open_cluster(manifest) as remote:
+            client = remote.controllers
+            routing = await client.routing()
+            if {*routing.current.groups, *(routing.next.groups if routing.next else ())} == {gid}:
+                raise ClusterError(f"group {gid} is the only one: its shards have nowhere to go")
+            self.tell(f"group {gid} leaves")
+            try:
+                await reach(left(client, gid), limit_s)
+            except (Maybe, Unavailable) as late:
+                raise ClusterError(f"group {gid} has not left, and its peers keep running: {late}") from None
+            with trio.move_on_after(DELETED_S):
+                while (status := await client.status())["cleaned"] < status["current"] or status["left"]:
+                    await trio.sleep(ASK_AGAIN_S)
+            async with self._in_turn():
+                with self._group_lock(gid, fcntl.LOCK_EX) if manifest.local else ExitStack():
+                    await require_reached(left(client, gid), LOCK_S / 2)
+                    manifest = self.manifest
+                    write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
+                    await self._end(self.running(gid))
 
     async def peer(self, name: str) -> PeerStatus | None:
         """The state of one peer. None if it does not answer."""

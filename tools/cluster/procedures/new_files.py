@@ -28,6 +28,7 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import refuse_half_restored
+from shardkv.tools.cluster.remote.changes import is_reached, joined, reach
 from shardkv.tools.cluster.remote.peer_calls import leader_among, running
 from shardkv.tools.cluster.remote.present import catch_up, present_group, refuse_unlisted
 from shardkv.tools.cluster.remote.running import open_cluster
@@ -131,8 +132,8 @@ async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequen
         if routing is not None:
             async with open_cluster(manifest) as remote:
                 await _refuse_taken(remote.controllers, routing, manifest, gid, addresses)
-            if gid in routing.current.groups:
-                return True
+                if is_reached(joined(remote.controllers, gid, addresses), routing):
+                    return True
         is_new = gid not in manifest.groups
         manifest = _write_group(cluster.folder, manifest, gid, tuple(addresses))
     if is_new and routing is None:
@@ -140,13 +141,10 @@ async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequen
     async with open_cluster(manifest) as remote:
         if await leader_among(remote.rpc, cluster.addresses(gid)) is None:
             return False
-        client = remote.controllers
-        config = await client.query()
-        if gid not in config.groups:
-            if not config.num:
-                await refuse_if_used(cluster.folder, gid)
-            cluster.tell(f"group {gid} joins")
-            await (client.join if config.num else client.init)({gid: await present_group(manifest, gid)})
+        if not (await remote.controllers.query()).num:
+            await refuse_if_used(cluster.folder, gid)
+        cluster.tell(f"group {gid} joins")
+        await reach(joined(remote.controllers, gid, await present_group(manifest, gid)))
     return True
 
 

@@ -1,0 +1,99 @@
+"""Joins, leaves and moves that overlap, time out and are repeated, in a simulated cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import pytest
+import trio
+
+from shardkv.ctrler.api import ControllerClient
+from shardkv.ctrler.service import WANTED_S
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.tools.cluster.remote.changes import carry_out, joined, left, moved, reach
+from shardkv.tools.sim.cluster import SimCluster, start_cluster
+from shardkv.tools.sim.world import SimWorld, simulate
+
+
+def while_group_2_leaves(test: Callable[[SimCluster, ControllerClient], Awaitable[None]]) -> Callable[[], None]:
+    """Change 2 runs, and waits for the crashed peer of group 2. Its command has ended."""
+
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=2)
+        client = cluster.controller_client()
+        cluster.group(2).crash(0)
+        with pytest.raises(Maybe, match="change 2 continues: `shardkv ctrl request"):
+            await reach(left(client, 2), 1)
+        await test(cluster, client)
+
+    def run() -> None:
+        simulate(body, limit_s=200)
+
+    return run
+
+
+async def together(cluster: SimCluster, *commands: Callable[[], Awaitable[object]]) -> None:
+    """Start the commands in this order, and then the peer that they wait for."""
+    async with trio.open_nursery() as nursery:
+        for one in commands:
+            nursery.start_soon(one)
+            await trio.sleep(0.5)
+        cluster.group(2).start(0)
+
+
+@while_group_2_leaves
+async def test_a_group_that_is_added_twice_while_it_leaves_is_a_member_in_the_end(cluster, client) -> None:
+    add = partial(reach, joined(client, 2, cluster._servers(2)))
+    await together(cluster, add, add)
+    routing = await client.routing()
+    assert (routing.current.num, set(routing.current.groups), routing.next) == (3, {1, 2}, None)
+
+
+@while_group_2_leaves
+async def test_a_rerun_waits_for_the_change_of_the_first_run(cluster, client) -> None:
+    with pytest.raises(Maybe, match="change 2 continues"):
+        await carry_out(left(client, 2), 1)
+    await together(cluster, partial(carry_out, left(client, 2)))
+    config = await client.query()
+    assert (config.num, set(config.groups)) == (2, {1})
+
+
+@while_group_2_leaves
+async def test_a_rerun_does_not_begin_again_what_was_cancelled(cluster, client) -> None:
+    with pytest.RaisesGroup(pytest.RaisesExc(Refused, match="change 2 was cancelled")):
+        await together(cluster, partial(reach, left(client, 2)), client.cancel)
+    assert (await client.status())["next"] == 2
+
+
+@while_group_2_leaves
+async def test_a_removal_that_the_next_change_undoes_is_no_success(cluster, client) -> None:
+    with pytest.RaisesGroup(pytest.RaisesExc(Refused, match="a later change undoes")):
+        await together(cluster, partial(reach, left(client, 2)), partial(client.join, {2: cluster._servers(2)}))
+
+
+@while_group_2_leaves
+async def test_a_dropped_change_does_not_wait_and_never_begins(cluster, client) -> None:
+    with pytest.raises(Unavailable, match="was dropped"):
+        await reach(joined(client, 2, cluster._servers(2)), 1)
+    assert (await client.status())["waiting"] == []
+    await together(cluster, partial(trio.sleep, 10))
+    assert (await client.query()).num == 2
+
+
+@while_group_2_leaves
+async def test_the_change_of_a_killed_command_is_not_shown_as_waiting(cluster, client) -> None:
+    with trio.move_on_after(1):
+        await client.move(0, 1, request=b"id")
+    await trio.sleep(WANTED_S)
+    status = await client.status()
+    assert (status["current"], status["waiting"], (await client.request_state(b"id"))[0]) == (1, [], "unknown")
+
+
+@while_group_2_leaves
+async def test_without_controllers_the_outcome_is_not_known(cluster, client) -> None:
+    async def crash() -> None:
+        cluster.group(0).crash(0)
+
+    with pytest.RaisesGroup(pytest.RaisesExc(Maybe, match="not known whether")):
+        await together(cluster, partial(carry_out, moved(client, 0, 2), 2), crash)

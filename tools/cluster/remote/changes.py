@@ -1,0 +1,140 @@
+"""An operator's join, leave or move. It needs only a client of the controllers, so the simulator runs it too.
+
+**The rule**: judge by the current configuration and by the running change. At a deadline or Ctrl-C, say whether the change
+continues, was dropped, or is not known.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from shardkv.client.router import Routing
+from shardkv.config import ShardConfig
+from shardkv.ctrler.api import CHANGE_DEADLINE_S, ControllerClient, RequestState
+from shardkv.ctrler.refusals import cancelled_text, says_cancelled
+from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
+from shardkv.shell import command
+
+POLL_S = 0.2
+LAST_CALLS_S = 3.0
+"""How long the controllers get, after a deadline or Ctrl-C, to say what becomes of the change."""
+
+
+class Goal(NamedTuple):
+    """What an operator wants for group `gid`. `ask` takes `request` and `deadline_s`. A join has `addresses`."""
+
+    client: ControllerClient
+    gid: int
+    holds_in: Callable[[ShardConfig], bool]
+    ask: Callable[..., Awaitable[int]]
+    addresses: Sequence[str] = ()
+
+
+def joined(client: ControllerClient, gid: int, addresses: Sequence[str]) -> Goal:
+    """The group is a member. If there is no configuration yet, it makes the first one."""
+    return Goal(client, gid, lambda config: gid in config.groups, partial(client.join, {gid: addresses}), addresses)
+
+
+def left(client: ControllerClient, gid: int) -> Goal:
+    """The group is no member."""
+    return Goal(client, gid, lambda config: gid not in config.groups, partial(client.leave, [gid]))
+
+
+def moved(client: ControllerClient, shard: int, gid: int) -> Goal:
+    """The group owns the shard."""
+    return Goal(client, gid, lambda config: gid in config.shards[shard : shard + 1], partial(client.move, shard, gid))
+
+
+def is_reached(goal: Goal, routing: Routing) -> bool:
+    """Whether the goal holds now, and however the running change ends."""
+    return goal.holds_in(routing.current) and (routing.next is None or goal.holds_in(routing.next))
+
+
+async def reach(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> None:
+    """Return when the goal `is_reached`, whoever has asked for it. May be repeated. Raises as `carry_out`."""
+    if is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
+        return
+    try:
+        await carry_out(goal, deadline_s)
+    except Refused as refusal:  # a change before this one may have done it
+        if says_cancelled(str(refusal)) or not is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
+            raise
+    else:
+        await require_reached(goal, deadline_s)
+
+
+async def require_reached(goal: Goal, deadline_s: float) -> None:
+    """Raise `Refused` if another change undoes a goal that was reached."""
+    if not is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
+        raise Refused(f"a later change undoes this one for group {goal.gid}: see `shardkv ctrl query`")
+
+
+async def carry_out(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
+    """Ask for the change, or wait for the running one if it has this goal. Returns the number of its configuration.
+
+    Raises `Refused`. At the deadline it raises `Unavailable` if the change will never begin, and otherwise `Maybe`.
+    """
+    client, request = goal.client, goal.client.request_id()
+    running = await _running_for(goal, deadline_s)
+    try:
+        if running:
+            return await _follow(goal, running, deadline_s)
+        return await goal.ask(request=request, deadline_s=deadline_s)
+    except (Maybe, KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: Ctrl-C goes on, with a text
+        if not isinstance(cause := leaves(error)[0], Maybe | KeyboardInterrupt):
+            raise
+        fate = _continues(running) if running else await _give_up(client, request)
+        if isinstance(cause, KeyboardInterrupt):
+            raise KeyboardInterrupt(f"change {fate} was carried out" if isinstance(fate, int) else str(fate)) from None
+        if isinstance(fate, int):
+            return fate
+        raise (fate if isinstance(fate, Refused) else type(fate)(f"timeout after {deadline_s:g} s: {fate}")) from error
+
+
+async def _running_for(goal: Goal, deadline_s: float) -> int:
+    """The number of the running change if it leads to the goal, otherwise 0."""
+    routing = await goal.client.routing(deadline_s=deadline_s)
+    if routing.next is None or goal.holds_in(routing.current) or not goal.holds_in(routing.next):
+        return 0
+    if goal.addresses and set(goal.addresses).isdisjoint(routing.addresses.get(goal.gid, ())):
+        return 0  # another group with this number
+    return 0 if (await goal.client.status(deadline_s=deadline_s))["cancelled"] else routing.next.num
+
+
+async def _follow(goal: Goal, num: int, deadline_s: float) -> int:
+    """Wait for change `num`. A second request would wait in the queue, and begin again what an operator has cancelled."""
+    with trio.move_on_after(deadline_s):
+        while (await goal.client.query(deadline_s=None)).num < num:
+            await trio.sleep(POLL_S)
+        (past,) = await goal.client.history(num, num, deadline_s=None)
+        _, _, why = await goal.client.request_state(past.request, deadline_s=None)
+        if not goal.holds_in(past.config) or (why and goal.addresses):  # a cancelled join may have moved some shards
+            raise Refused(why or cancelled_text(num, ""))
+        return num
+    raise _continues(num)
+
+
+def _continues(num: int, request: bytes = b"") -> Maybe:
+    show = command("shardkv ctrl request", request.hex()) if request else "shardkv ctrl status"
+    cancel = command("shardkv ctrl cancel", *([request.hex()] if request else []))
+    return Maybe(f"change {num} continues: `{show}` shows it, `{cancel}` cancels it, and a rerun waits for it")
+
+
+async def _give_up(client: ControllerClient, request: bytes) -> int | KvError:
+    """Stop waiting for a request, and cancel it if it has not begun. The controllers record that, so a late copy
+    starts nothing. Returns the number of its configuration if it is done, or else the error that says what becomes of it."""
+    show = command("shardkv ctrl request", request.hex())
+    with trio.move_on_after(LAST_CALLS_S), suppress(KvError):
+        state, num, why = await client.request_state(request)
+        if state is RequestState.WAITS:
+            if num := await client.cancel(request):
+                return Maybe(f"change {num} had just begun, and was asked to stop: `{show}` shows how it ends")
+            return Unavailable("the change had not begun, and was dropped: `shardkv ctrl status` shows what runs")
+        if state is not RequestState.UNKNOWN:
+            return _continues(num, request) if state is RequestState.RUNS else Refused(why) if why else num
+    return Maybe(f"it is not known whether the change has begun: `{show}` shows that")
