@@ -80,6 +80,7 @@ STAND_ALONE = (
     "shardkv.tools.common.fault_names",
     "shardkv.tools.common.scheduler",
     "shardkv.tools.powercut.disk",
+    "shardkv.tools.powercut.rules",
 )
 STAND_ALONE_NEEDS = frozenset({"trio", "outcome", "sniffio"})
 

@@ -91,7 +91,8 @@ class TestWithStrace:
     def test_nothing_that_was_acknowledged_is_lost(self, target: str, states: int) -> None:
         code, (report,) = powercut(target, "--states", str(states))
         assert code == 0, report["failures"][:3]
-        assert report["distinct"] >= states and set(report["kinds"]) == {"all", "none", "lost", "only", "torn", "mixed"}
+        assert report["distinct"] >= states
+        assert set(report["kinds"]) == {"all", "none", "lost", "only", "torn", "short", "mixed"}
 
     @pytest.mark.parametrize("bug", [mutant.name for mutant in STORE])
     def test_a_planted_bug_is_found(self, bug: str, tmp_path: Path) -> None:

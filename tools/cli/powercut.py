@@ -53,8 +53,8 @@ def powercut(
     \b
     Example: shardkv powercut --check "python check.py" -- python save.py
     Exit codes: 0 all states are right, 1 some are wrong, 2 the check fails without a power cut, 3 nothing can be recorded.
-    --json: target seed steps candidates looked distinct recovered kinds covered seconds failures points complete; a failure
-    has state wrong owed lost kept check.
+    --json: target seed steps candidates looked distinct recovered kinds covered seconds failures points complete gaps; a
+    failure has state wrong owed lost kept check.
     """
     from shardkv.tools.powercut.campaign import campaign
     from shardkv.tools.powercut.program import CheckFails, record_program
@@ -106,7 +106,7 @@ def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None
     if as_json:
         put_out(row)
         return
-    every = "all" if report.complete else "a sample"
+    every = "all" if report.complete else "incomplete" if "every" in report.candidates else "a sample"
     result = (
         f"{len(report.failures)} are wrong"
         if report.failures
@@ -116,7 +116,11 @@ def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None
     )
     tried = f"{report.recovered} states that a power cut may leave at {report.points} points"
     click.echo(f"{tried} ({every}): {result}; {report.seconds:.0f} s")
-    if not report.complete and not report.failures and (needed := combinations(recorded.recording, WITHIN_REACH)):
+    for gap in report.gaps:
+        click.echo(f"not tried: {gap}")
+    if not (report.complete or report.gaps or report.failures) and (
+        needed := combinations(recorded.recording, WITHIN_REACH)
+    ):
         click.echo(f"--states {sum(needed.values())} tries all of them")
     for line in failure_lines(row["failures"], "printed by then", "check"):
         click.echo(line)

@@ -7,6 +7,7 @@ A state is named by the step of the recording at which the power was cut, and by
     lost N       everything but one thing: sector, length or change of names N of those that were not synced
     only N       nothing but that one
     torn N       everything, but of the write in progress only its first N sectors
+    short N      everything, but one file has a length between its durable and its newest one
     mixed N      a version of each thing by chance: any order of the writes between two syncs
     every N      combination N of the versions of all things; tried last, and only if all combinations fit into the limit
 
@@ -27,7 +28,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from itertools import islice, zip_longest
-from math import prod
 from pathlib import Path
 from random import Random
 from time import monotonic
@@ -36,6 +36,7 @@ from typing import Any, Protocol
 from shardkv.tools.powercut.disk import (
     BEGIN,
     END,
+    Atom,
     Choice,
     Disk,
     Mark,
@@ -48,6 +49,7 @@ from shardkv.tools.powercut.disk import (
     Tree,
     Write,
 )
+from shardkv.tools.powercut.rules import ONE_SIDED
 
 PATIENCE_S = 60.0
 """A state that is not recovered after so long is a finding too."""
@@ -136,7 +138,7 @@ MIXED_PER_CUT = 8
 PREFIXES_PER_TURN = 6
 """See `planned`."""
 
-_NAME = re.compile(r"(\d+):(all|none|lost|only|torn|mixed|every)(?::(\d+))?")
+_NAME = re.compile(r"(\d+):(all|none|lost|only|torn|short|mixed|every)(?::(\d+))?")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -156,7 +158,7 @@ class Survivors:
         found = _NAME.fullmatch(text)
         if found is None:
             raise ValueError(
-                f"{text!r} names no state: it is CUT:all, CUT:none or CUT:lost|only|torn|mixed|every:NUMBER"
+                f"{text!r} names no state: it is CUT:all, CUT:none or CUT:lost|only|torn|short|mixed|every:NUMBER"
             )
         return cls(int(found[1]), found[2], int(found[3] or 0))
 
@@ -178,17 +180,22 @@ class Survivors:
             case "torn":
                 written = disk.atoms_of_call(recording.steps[self.cut - 1].call)
                 return dict(list(written.items())[self.number :])
+            case "short":
+                if self.number >= len(between := _lengths_between(disk)):
+                    raise ValueError(f"{self}: there were only {len(between)} such lengths then")
+                return between[self.number]
             case "every":
-                choice, rest = {}, self.number
-                for atom, newest in atoms.items():
-                    rest, choice[atom] = divmod(rest, newest + 1)
-                return choice
+                return disk.combination(self.number)
             case _:
                 rng = Random(f"{seed}/{self.cut}/{self.number}")
                 share = rng.choice((0.1, 0.5, 0.9))
                 return {
                     atom: newest if rng.random() < share else rng.randrange(newest) for atom, newest in atoms.items()
                 }
+
+
+def _lengths_between(disk: Disk) -> list[Choice]:
+    return [{Atom(node, "size"): at} for node, file in disk.files.items() for at in range(1, len(file.sizes))]
 
 
 def _is_moment(step: Step) -> bool:
@@ -221,12 +228,25 @@ def combinations(recording: Recording, most: int) -> dict[int, int]:
     for at, step in enumerate((*recording.steps, None)):
         is_due = step is None or _is_barrier(step) or (isinstance(step.action, Mark | Talk) and _is_moment(step))
         if at >= recording.before and is_due:
-            found[at] = prod(newest + 1 for newest in disk.atoms().values())
+            found[at] = disk.count(most + 1)
             if (total := total + found[at]) > most:
                 return {}
         if step is not None:
             disk.take(step)
     return found
+
+
+def gaps(recording: Recording) -> list[str]:
+    """What the model leaves out of this recording."""
+    disk = Disk()
+    for step in recording.steps[: recording.before]:
+        disk.take(step)
+    disk.gaps.clear()
+    for step in recording.steps[recording.before :]:
+        if disk.unsynced_targets and step.moment is BEGIN and _is_moment(step):
+            disk.gaps.add(ONE_SIDED)
+        disk.take(step)
+    return sorted(disk.gaps | {ONE_SIDED} if disk.unsynced_targets else disk.gaps)
 
 
 def candidates(recording: Recording) -> Iterator[Survivors]:
@@ -256,6 +276,7 @@ def _around(cut: int, disk: Disk) -> Iterator[Survivors]:
     if not count:
         return
     yield Survivors(cut, "none")
+    yield from (Survivors(cut, "short", number) for number in range(len(_lengths_between(disk))))
     for kind in ("lost", "only") if count > 1 else ():
         yield from (Survivors(cut, kind, number) for number in range(count))
     if count > 2:
@@ -310,6 +331,8 @@ class Recorded:
     recording: Recording
     make_witness: Callable[[], Witness]
     make_check: Callable[[], Check]
+    gaps: tuple[str, ...] = ()
+    """What the recording leaves out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,7 +351,7 @@ class Report:
     """How a campaign went. `candidates` counts the states there are, by kind, and `looked` those that were made; many are
     equal. `distinct` counts them by their contents (`kinds`: the same by the kind that was first), `recovered` also by what
     was owed. `covered` is what the program did. `points` counts the cuts that were looked at. It is `complete` if every state
-    of the model was tried."""
+    of the model was tried, and there are no `gaps`."""
 
     target: str
     seed: int
@@ -343,6 +366,7 @@ class Report:
     seconds: float = 0.0
     points: int = 0
     complete: bool = False
+    gaps: list[str] = field(default_factory=list)
 
     def as_json(self) -> dict[str, Any]:
         """For `--json`."""
@@ -376,7 +400,8 @@ def campaign(
                 work = _Batch(recording, recorded.make_witness(), seed, report, keep, working)
                 work.run(sorted(batch), seen, contents, lambda: told(len(contents)))
                 cuts.update(state.cut for state in batch)
-    report.points, report.complete = len(cuts), bool(every)
+    report.gaps = [*gaps(recording), *recorded.gaps]
+    report.points, report.complete = len(cuts), bool(every) and not report.gaps
     report.distinct = len(contents)
     report.failures.sort(key=lambda failure: Survivors.parse(failure.state))
     report.seconds = round(monotonic() - began, 2)

@@ -6,14 +6,7 @@ when the program asked the kernel. From then on a power cut may leave the write 
 when the call returned. Only then is a write surely before a later sync, and only then is a sync done. What a program tells
 others (a `Mark`, bytes to a socket) may be known from `BEGIN` on.
 
-The rules:
-
-* A sector of 512 bytes is written completely or not at all. A larger write may be torn between any two sectors.
-* Only a sync puts writes in order. Each sector may have any version since the last sync of its file.
-* A sync stores all writes that had ended when it began. A write with O_DSYNC stores its own sectors, and no others.
-* The length of a file may be old too. Bytes that were lost inside the length are zeros.
-* A name is safe only after a sync of its directory. Each call that changed names since then is there completely or not at
-  all, so a rename is atomic, also into another directory.
+docs/testing/disk-model.md has the rules.
 
 An `Atom` is one thing that may be found in an older version. A `Choice` says which version of each atom is on the disk.
 """
@@ -21,11 +14,15 @@ An `Atom` is one thing that may be found in an older version. A `Choice` says wh
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from math import prod
 from pathlib import Path
 from typing import NamedTuple
+
+from shardkv.tools.powercut.rules import SECTOR_BYTES, TOO_MUCH, lengths, stored_with, unsynced_targets
 
 ROOT = 0
 """The node of the directory that is recorded. It is durable from the start."""
@@ -120,9 +117,10 @@ class Recording:
     root: str
     steps: tuple[Step, ...]
     before: int = 0
+    outside: tuple[str, ...] = ()
+    """The paths outside of the folder that the program has written. They may be gone again."""
 
 
-SECTOR_BYTES = 512
 ZEROS = bytes(SECTOR_BYTES)
 
 
@@ -161,6 +159,15 @@ class File:
     def newest_size_bytes(self) -> int:
         """The length that a reader sees now."""
         return self.sizes[-1][1] if self.sizes else self.size_bytes
+
+    def counts(self, most: int) -> list[int]:
+        """For each version of the length, how many combinations the sectors within it have, up to `most`."""
+        sectors = sorted(self.pending)
+        products = [1]
+        for sector in sectors:
+            products.append(min(products[-1] * (len(self.pending[sector]) + 1), most))
+        sizes = (self.size_bytes, *(size for _, size in self.sizes))
+        return [products[bisect_left(sectors, -(-size // SECTOR_BYTES))] for size in sizes]
 
 
 @dataclass(slots=True)
@@ -228,6 +235,9 @@ class Disk:
     def __init__(self) -> None:
         self.files: dict[int, File] = {}
         self.directories: dict[int, Directory] = {ROOT: Directory()}
+        self.gaps: set[str] = set()
+        self.unsynced_targets: set[int] = set()
+        """See `rules`."""
         self._running: dict[int, Action] = {}
         self._covered: dict[int, frozenset[int]] = {}
 
@@ -284,7 +294,7 @@ class Disk:
                 data = before[: low - start] + data + before[high - start :]
             file.pending.setdefault(sector, []).append((call, data))
         if end > file.newest_size_bytes:
-            file.sizes.append((call, end))
+            self._resize(call, file, end)
 
     def _resize(self, call: int, file: File, size_bytes: int) -> None:
         if size_bytes < file.newest_size_bytes:
@@ -294,7 +304,10 @@ class Disk:
                     after = before[:kept] + ZEROS[kept:]
                     file.pending.setdefault(sector, []).append((call, after))
         if size_bytes != file.newest_size_bytes:
-            file.sizes.append((call, size_bytes))
+            sizes, are_all = lengths(file.newest_size_bytes, size_bytes)
+            file.sizes += [(call, size) for size in sizes]
+            if not are_all:
+                self.gaps.add(TOO_MUCH)
 
     def _settle_file(self, file: File, is_covered: Callable[[int], bool]) -> None:
         for sector in list(file.pending):
@@ -311,16 +324,19 @@ class Disk:
             file.sizes = file.sizes[upto:]
 
     def _settle_names(self, node: int, beside: frozenset[int], call: int) -> None:
-        """Of a rename between two directories both parts are stored, and so is what was before it in either."""
-        directory = self.directories[node]
-        pending, directory.pending = directory.pending, []
-        for other, names in pending:
-            if other >= call or other in beside:
-                directory.pending.append((other, names))
-                continue
-            _name(directory.durable, names)
-            if names.other is not None:
-                self._settle_names(names.other, beside, other + 1)
+        synced = {at: names for at, names in self.directories[node].pending if at < call and at not in beside}
+        targets = (one.other for one in synced.values() if one.other is not None and one.names[-1][1] is None)
+        self.unsynced_targets = unsynced_targets(self.unsynced_targets, node, targets)
+        about: dict[int, set[tuple[int, str]]] = {}
+        for directory in self.directories.values():
+            for at, names in directory.pending:
+                about.setdefault(at, set()).update((names.directory, name) for name, _ in names.names)
+        stored = stored_with(synced, sorted(about.items(), reverse=True))
+        for directory in self.directories.values():
+            for at, names in directory.pending:
+                if at in stored:
+                    _name(directory.durable, names)
+            directory.pending = [one for one in directory.pending if one[0] not in stored]
 
     # --- what a crash leaves -----------------------------------------------------------------------------------------
 
@@ -335,6 +351,25 @@ class Disk:
             atoms = [self._names_atom(node, at) for at in range(len(directory.pending))]
             found.update({atom: 1 for atom in atoms if atom.node == node})
         return found
+
+    def count(self, most: int) -> int:
+        """How many states `combination` has, up to `most`. Sectors beyond a file's end make no difference."""
+        names = sum(atom.kind == "names" for atom in self.atoms())
+        return min(prod(sum(file.counts(most)) for file in self.files.values()) << names, most)
+
+    def combination(self, number: int) -> Choice:
+        """The state with this number, from 0."""
+        choice = {}
+        for node, file in self.files.items():
+            number, own = divmod(number, sum(counts := file.counts(number + 1)))
+            version = 0
+            while own >= counts[version]:
+                own, version = own - counts[version], version + 1
+            choice[Atom(node, "size")] = version
+            for sector, versions in sorted(file.pending.items()):
+                own, choice[Atom(node, "sector", sector)] = divmod(own, len(versions) + 1)
+        names = (atom for atom in self.atoms() if atom.kind == "names")
+        return choice | {atom: number >> at & 1 for at, atom in enumerate(names)}
 
     def _names_atom(self, node: int, at: int) -> Atom:
         """A rename between two directories is one atom, that of the older directory."""

@@ -18,11 +18,12 @@ from typing import Any
 
 from shardkv.tools.cluster.processes import last_line
 from shardkv.tools.powercut.campaign import PATIENCE_S, Recorded
-from shardkv.tools.powercut.disk import BEGIN, Disk, Mark, Names, Resize, Step, Tree, Write
+from shardkv.tools.powercut.disk import BEGIN, Disk, Mark, Names, Recording, Resize, Step, Tree, Write
 from shardkv.tools.powercut.recording import BadTrace, read_recording, record
 
 FILES_BYTES_MAX = 16 << 20
 """How much the folder of a program may hold. All of it is written once for each state."""
+MOST_NAMED = 5
 
 
 class CheckFails(Exception):
@@ -94,9 +95,18 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
         recording = read_recording(trace, root, before=before)
         if not any(isinstance(step.action, Write | Resize | Names) for step in recording.steps[recording.before :]):
             raise BadTrace("the program changed no file in this folder, so a power cut cannot harm it")
-        recorded = Recorded(program[0], seed, recording, PrintedSoFar, partial(CommandCheck, check))
+        recorded = Recorded(
+            program[0], seed, recording, PrintedSoFar, partial(CommandCheck, check), _outside(recording)
+        )
         _check_without_cut(recorded, Path(working) / "whole" / root.name)
         return recorded
+
+
+def _outside(recording: Recording) -> tuple[str, ...]:
+    """The gap for real files that the program has written. Temporary files are gone by now, and pipes hold no data."""
+    files = [repr(path) for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
+    named = ", ".join(files[:MOST_NAMED]) + f" and {len(files) - MOST_NAMED} more" * (len(files) > MOST_NAMED)
+    return (f"the loss of {named}, which the program changed outside of its copy (use relative paths)",) * bool(files)
 
 
 def _check_without_cut(recorded: Recorded, root: Path) -> None:

@@ -193,7 +193,7 @@ def recorded(lines: Iterable[str], root: Path, marks: Path | None = None, before
     for begins, call in calls(lines):
         watcher.take(begins, call)
     watcher.end()
-    return Recording(root.name, tuple(watcher.steps), there)
+    return Recording(root.name, tuple(watcher.steps), there, tuple(sorted(watcher.outside)))
 
 
 @dataclass(slots=True)
@@ -239,6 +239,7 @@ class _Process:
 class _Watcher:
     def __init__(self, root: str, marks: str | None, first: _Process) -> None:
         self.steps: list[Step] = []
+        self.outside: set[str] = set()
         self._root = root
         self._marks = marks
         self._nodes = ROOT
@@ -271,6 +272,7 @@ class _Watcher:
         descriptors."""
         self._process = self._processes.setdefault(call.thread, self._first)
         if begins == (call.name not in _READS):
+            self._note_outside(call)
             handler = getattr(self, f"_on_{call.name}", None)
             actions: list[Action] = [] if handler is None else list(handler(call) or ())
             self.steps += [Step(call.number, BEGIN, action) for action in actions]
@@ -280,6 +282,20 @@ class _Watcher:
             # Only now: the number may have been another file's, which was closed while this call ran.
             if call.number in self._opening:
                 self._process.set(call.result, *self._opening.pop(call.number))
+
+    def _note_outside(self, call: Call) -> None:
+        """Remember the path if the call changes a file outside of the root."""
+        path, name, arguments = "", call.name, call.arguments
+        if name.startswith(("write", "pwrite", "ftruncate", "fallocate")):
+            path = self._process.files.get(call.descriptor(), _Open()).path
+        elif name == "mmap" and "MAP_SHARED" in arguments and "PROT_WRITE" in arguments:
+            path = self._process.files.get(int(arguments.split(", ")[4]), _Open()).path
+        elif name.startswith(("rename", "link")):
+            path = self._two_paths(call)[1]
+        elif name in ("creat", "truncate") or (name.startswith("open") and re.search("O_TRUNC|O_EXCL", arguments)):
+            path = self._path(call)
+        if path and not self._is_inside(f"{path}/") and not re.match("/(dev(?!/shm/)|proc|sys)/", path):
+            self.outside.add(path)
 
     def end(self) -> None:
         """The program has ended. Some programs make a symbolic link only to see whether that works."""

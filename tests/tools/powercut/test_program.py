@@ -85,6 +85,12 @@ class TestWithStrace:
         code, output = run(folder, "--check", f"{PYTHON} check.py", "--", "sh", "-c", program)
         assert code == 0 and "(all): all are right" in output, output
 
+    def test_files_outside_of_the_copy_are_named_unless_they_are_temporary(self, folder: Path) -> None:
+        program = 'echo >log; echo >/dev/null; cd "$0"; echo >>document; echo >a; mv a b; echo >c; rm c'
+        code, output = run(folder, "--check", "true", "--", "sh", "-c", program, str(folder))
+        assert code == 0 and "(incomplete): none is wrong" in output, output
+        assert f"not tried: the loss of '{folder}/b', '{folder}/document', which" in output
+
     def test_what_cannot_be_tried_is_told_in_a_line(self, folder: Path) -> None:
         for check, program, code, text in (
             ("false", f"{PYTHON} save.py sync", 2, "without a power cut"),

@@ -4,9 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.tools.powercut.campaign import PREFIXES_PER_TURN, Recorded, Survivors, campaign, candidates, planned
+from shardkv.tools.powercut.campaign import (
+    PREFIXES_PER_TURN,
+    Recorded,
+    Survivors,
+    campaign,
+    candidates,
+    combinations,
+    gaps,
+    planned,
+)
 from shardkv.tools.powercut.disk import BEGIN, ROOT, Disk, Mark, Names, Recording, Tree
 from shardkv.tools.powercut.program import PrintedSoFar
+from shardkv.tools.powercut.rules import MOST_TEARS, TOO_MUCH
 from tests.tools.powercut.tape import SECTOR, Tape, sector
 
 
@@ -112,7 +122,7 @@ def test_the_moments_at_which_something_is_owed_come_in_the_first_turns() -> Non
     recording = saver()
     cuts = [at for at, step in enumerate(recording.steps, 1) if isinstance(step.action, Mark) and step.moment is BEGIN]
     first = planned(recording, 1, {f"mark {cut}": [cut] for cut in cuts})
-    assert {state.cut for state in first[: PREFIXES_PER_TURN + 5 + len(cuts)]} >= set(cuts)
+    assert {state.cut for state in first[: PREFIXES_PER_TURN + 6 + len(cuts)]} >= set(cuts)
     assert sorted(first) == sorted(candidates(recording))
 
 
@@ -133,3 +143,25 @@ def test_a_campaign_is_complete_only_with_every_combination_also_after_the_last_
     report = campaign(Recorded("names", 1, tape.recording(), PrintedSoFar, Check), seed=1, states=states, jobs=1)
     assert report.complete == (len(found) == 64) == (states == 64)
     assert {"f", "bcdef"} <= found
+
+
+def appending(sectors: int) -> Tape:
+    tape = Tape()
+    file = tape.file("log")
+    tape.sync(ROOT)
+    tape.write(file, 0, sector("a") * sectors)
+    return tape
+
+
+def test_a_small_sample_cuts_a_large_append_short_and_the_lengths_are_bounded() -> None:
+    tape = appending(4 * MOST_TEARS)
+    recording, disk = tape.recording(), tape.disk()
+    state = next(state for state in planned(recording, 1)[:12] if state.kind == "short")
+    data, size_bytes = disk.left(state.choice(disk, recording, 1)).entries["log"]
+    assert data == b"a" * size_bytes and 0 < size_bytes < 4 * MOST_TEARS * SECTOR
+    assert max(disk.atoms().values()) < 2 * MOST_TEARS and gaps(recording) == [TOO_MUCH]
+    assert gaps(Recording("disk", recording.steps, before=len(recording.steps))) == []
+
+
+def test_sectors_beyond_the_end_of_a_file_do_not_use_up_the_limit() -> None:
+    assert max(combinations(appending(8).recording(), 1000).values()) == 2**9 - 1

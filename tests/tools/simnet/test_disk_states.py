@@ -1,4 +1,4 @@
-"""For random small programs, a sweep tries exactly the states of a brute-force model, and all those of `powercut`."""
+"""For random small programs, a sweep and `powercut` try exactly the states of a brute-force model, and name the same gaps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from random import Random
 import pytest
 
 from shardkv.testing import HostCrashed, check_crashes
+from shardkv.tools.powercut.campaign import gaps
 from shardkv.tools.powercut.disk import ROOT, Names
+from shardkv.tools.powercut.rules import ONE_SIDED
 from tests.support.inner_pytest import swept
 from tests.tools.powercut.tape import Tape
 
@@ -73,9 +75,7 @@ class BruteForce:
     def states_of_powercut(self):
         """Without those in which calls about one name are reordered."""
         disk, found = self.tape.disk(), set()
-        atoms = disk.atoms()
-        for versions in product(*(range(newest + 1) for newest in atoms.values())):
-            choice = dict(zip(atoms, versions, strict=True))
+        for choice in map(disk.combination, range(disk.count(10**9))):
             if all(
                 in_order(
                     [dict(call.names) for _, call in folder.pending],
@@ -123,6 +123,13 @@ def drawn(seed):
     return calls, states
 
 
+def after(calls):
+    model = BruteForce()
+    for call in calls:
+        model.do(*call)
+    return model
+
+
 def do(kind, path, *args):
     if kind in ("remove", "rename"):
         return getattr(os, kind)(path, *args)
@@ -158,9 +165,30 @@ def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -
         program, setup=lambda: prepare(Path()), check=lambda: tried[len(done)].add(files_in(Path()))
     )
     assert ("only the source was synced" if seed == 14 else ", all ") in summary  # that program has such a rename
+    assert summary.split("; not tried: ")[1:] == gaps(after(calls).tape.recording())
     for count, (found, (of_the_model, of_powercut)) in enumerate(zip(tried, expected, strict=True)):
         assert found == of_the_model, calls[:count]
-        assert found >= of_powercut != set(), calls[:count]
+        assert found == of_powercut != set(), calls[:count]
+
+
+@pytest.mark.parametrize(
+    ("calls", "has_gap"),
+    [
+        ([("truncate", "a", 1600)], False),
+        ([("create", "b"), ("rename", "a", "d/a"), ("sync", "d")], False),
+        ([("rename", "a", "d/a"), ("sync", ""), ("sync", "d")], False),
+        ([("rename", "a", "d/a"), ("sync", ""), ("create", "b"), ("sync", "d")], True),
+    ],
+)
+def test_the_models_agree_on_growth_and_on_renames_between_folders(calls, has_gap) -> None:
+    model, tried = after(calls), {False: set(), True: set()}
+    summary = check_crashes(
+        lambda: [do(*call) for call in calls],
+        setup=lambda: prepare(Path()),
+        check=lambda returned: tried[returned].add(files_in(Path())),
+    )
+    assert tried[True] == model.states() == model.states_of_powercut()
+    assert summary.split("; not tried: ")[1:] == gaps(model.tape.recording()) == [ONE_SIDED] * has_gap
 
 
 def test_the_states_depend_on_neither_the_seed_nor_the_name_of_the_host() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 
-from shardkv.tools.powercut.disk import SECTOR_BYTES
+from shardkv.tools.powercut.rules import SECTOR_BYTES
 from shardkv.tools.simnet.base.own_code import Line
 from shardkv.tools.simnet.disk.model import File
 

@@ -1,12 +1,9 @@
 """The disk of a simulated host: what programs see now, and what a crash may leave of it. No I/O.
 
-The rules are those of `shardkv.tools.powercut.disk`, which lists all states of a finished recording. This model runs beside
-a program for as long as it likes, so it keeps only what is not durable yet, and draws one state; `states` lists
-them all. It differs in three ways:
+docs/testing/disk-model.md has the rules. This model runs beside a program for as long as it likes, so it keeps only what is
+not durable yet, and draws one state; `states` lists them all.
 
-* A sync can fail. As on Linux, the pages count as written then: no later sync stores them, unless they are changed again.
-* A write that makes a file longer may end at any sector.
-* Calls about the same name stay in their order.
+A sync can fail. As on Linux, the pages count as written then: no later sync stores them, unless they are changed again.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from shardkv.tools.powercut.disk import SECTOR_BYTES
+from shardkv.tools.powercut.rules import SECTOR_BYTES, stored_with, tears, unsynced_targets
 
 PAGE_BYTES = 4096
 VERSIONS = 8
@@ -179,7 +176,7 @@ def _torn(versions: list[bytes], rng: Random) -> bytes:
 def _some_size(sizes: list[int], rng: Random) -> int:
     """One of these, or the end of a sector on the way to it."""
     at = rng.randrange(len(sizes))
-    on_the_way = range((sizes[at - 1] // SECTOR_BYTES + 1) * SECTOR_BYTES, sizes[at], SECTOR_BYTES) if at else ()
+    on_the_way = tears(sizes[at - 1], sizes[at]) if at else ()
     return rng.choice(on_the_way) if on_the_way and rng.random() < 0.5 else sizes[at]
 
 
@@ -264,8 +261,8 @@ class Names:
         calls = list(directory.pending)
         if name is None:
             self._forgotten.discard(directory)
-            self.unsynced_targets.update(self.pending[call][-1].directory for call in calls)
-            self.unsynced_targets.discard(directory)
+            targets = (self.pending[call][-1].directory for call in calls)
+            self.unsynced_targets = unsynced_targets(self.unsynced_targets, directory, targets)
         self._store(calls if name is None else [call for call in calls if self._is_about(call, directory, name)])
 
     def sync_all(self) -> None:
@@ -286,12 +283,9 @@ class Names:
         chosen = {call for call in calls if call in self.pending}
         names = {change[:2] for call in chosen for change in self.pending[call]}
         if any(call not in chosen for directory in {name[0] for name in names} for call in directory.pending):
-            names, latest = set(), max(chosen)
-            for call in reversed([call for call in self.pending if call <= latest]):
-                about = {change[:2] for change in self.pending[call]}
-                if call in chosen or about & names:
-                    chosen.add(call)
-                    names |= about
+            latest = max(chosen)
+            earlier = (call for call in reversed(self.pending) if call <= latest)
+            chosen = stored_with(chosen, ((call, {change[:2] for change in self.pending[call]}) for call in earlier))
         for call in sorted(chosen):
             for change in self.pending.pop(call):
                 change.apply(change.directory.durable)

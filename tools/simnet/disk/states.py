@@ -11,11 +11,9 @@ from itertools import chain, pairwise, product, zip_longest
 from random import Random
 from typing import NamedTuple
 
-from shardkv.tools.powercut.disk import SECTOR_BYTES
+from shardkv.tools.powercut.rules import SECTOR_BYTES, lengths
 from shardkv.tools.simnet.disk.model import PAGE_BYTES, TORN_PAGES, Directory, File, Names, Node
 
-MOST_TEARS = TORN_PAGES * PAGE_BYTES // SECTOR_BYTES
-"""At about so many places a file that has grown in one call is cut off, at most."""
 MOST_REPEATS = 20_000
 """The search gives up after so many combinations in a row that give no new state."""
 
@@ -45,9 +43,9 @@ class _UnsyncedFile:
         self.starts = [page * PAGE_BYTES + at for page in self.pages for at in range(0, PAGE_BYTES, self.block_bytes)]
         self.lengths = sizes[:1]
         for before, after in pairwise(sizes):
-            tears = range((before // SECTOR_BYTES + 1) * SECTOR_BYTES, after, SECTOR_BYTES)
-            self.exact &= len(tears) <= MOST_TEARS
-            self.lengths += [*tears[:: max(len(tears) // MOST_TEARS, 1)], after]
+            new, are_all = lengths(before, after)
+            self.exact &= are_all
+            self.lengths += new
 
     def _read(self, start: int, version: int, size_bytes: int) -> bytes:
         page, at = divmod(start, PAGE_BYTES)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import trio
 
+from shardkv.tools.powercut.rules import ONE_SIDED
 from shardkv.tools.simnet.base.current import HOST
 from shardkv.tools.simnet.disk.call_log import CallLog
 from shardkv.tools.simnet.disk.model import LOSSES
@@ -25,7 +26,6 @@ from shardkv.tools.simnet.files.host_files import (
 from shardkv.tools.simnet.files.moments import AFTER_A_RUN, AFTER_A_SEND, AROUND_A_SYNC
 
 OTHER_CUTS = "all combinations with the test's own power cuts"
-ONE_SIDED = "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
 MOST_COPIES = 3
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from shardkv.tools.powercut.rules import TOO_MUCH
 from shardkv.tools.simnet.base.current import HostCrashed
 from shardkv.tools.simnet.base.own_code import is_installed, is_tool
 from shardkv.tools.simnet.base.seeds import sub_rng
@@ -216,7 +217,7 @@ class Sweep:
             return
         yield from (Cut(point.number, name, (states.shape, state)) for name, state in states if name != "lost")
         if not states.exact:
-            self._gaps.add("some states of very many or very large unsynced changes")
+            self._gaps.add(TOO_MUCH)
         point.repeats = True
         for loss in LOSSES if point.loses_later else ():
             if loss not in point.tried and (loss == "kept" or len(point.tried) < len(LOSSES)):
