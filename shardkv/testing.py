@@ -71,6 +71,7 @@ from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.machines.determinism import check_machine
 from shardkv.tools.machines.machine_cluster import ProcessGroup
 from shardkv.tools.machines.simple_machine import SimpleMachine
+from shardkv.tools.recorded.entry import check_crashes
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.client import GroupClient
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
@@ -80,7 +81,6 @@ from shardkv.tools.sim.group import SimGroup, start_group
 from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import Simulation, SimWorld
 from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, Network, NotSimulated, World
-from shardkv.tools.simnet.one_call import check_crashes
 
 __all__ = [
     "AppendModel",

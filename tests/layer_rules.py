@@ -42,7 +42,7 @@ LAYERS = {
         "simnet.files simnet.asyncio",
         "simnet.sweeps",
         "machines simnet migration",
-        "sim",
+        "sim recorded",
         "demos",
         "chaos bench swarm pytest_plugin",
         "legacy",

@@ -42,6 +42,7 @@ LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/turns.py"}
 LMDB_TESTS = (
     "tests/measure/compare_turns.py",
     "tests/store/",
+    "tests/tools/recorded/corpus.py",
     "tests/tools/simnet/test_crashes.py",
     "tests/tools/simnet/test_restarts.py",
 )

@@ -51,7 +51,7 @@ REFUSED = ("sendfile", "copy_file_range", "io_uring_setup", "io_setup")
 """Calls that write to files in ways that a trace does not show. Programs must be able to do without them."""
 
 OPTIONS = (
-    *("-f", "-qq", "-xx", "-s", str(1 << 26), "-e", "signal=none", "--seccomp-bpf"),
+    *("-f", "-xx", "-s", str(1 << 26), "-e", "signal=none"),
     *("-e", f"inject={','.join(REFUSED)}:error=ENOSYS"),
 )
 
@@ -96,9 +96,9 @@ def _unhex(text: str) -> bytes:
         raise BadTrace(f"a string that is not all hex: {text[:40]!r}") from None
 
 
-def calls(lines: Iterable[str]) -> Iterator[tuple[bool, Call]]:
+def calls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool, Call]]:
     """(whether it begins, the call), each successful call twice. Those that failed or never ended are left out; a call that
-    began and did not end when the recording ended is told as begun."""
+    began and did not end when the recording ended is told as begun. With `failed`, failed calls are told too."""
     waiting: dict[str, tuple[int, str, str]] = {}
     told: list[tuple[bool, int]] = []
     found: dict[int, Call] = {}
@@ -130,7 +130,7 @@ def calls(lines: Iterable[str]) -> Iterator[tuple[bool, Call]]:
             size = sum(len(text) // 4 for text in _QUOTED.findall(arguments))
             found[began] = Call(began, int(pid), name, arguments, size)
     for begins, began in told:
-        if began in found and found[began].result >= 0:
+        if began in found and (failed or found[began].result >= 0):
             yield begins, found[began]
 
 
@@ -143,14 +143,17 @@ _STANDARD_OUTPUT = 1
 _READS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
 
 
-def strace_command(trace: Path, command: Sequence[str], *, sockets: bool = False) -> list[str]:
-    """What runs `command` and writes its trace. Raises `FileNotFoundError` without strace."""
+def strace_command(
+    trace: Path, command: Sequence[str] | int, *, sockets: bool = False, also: Sequence[str] = ()
+) -> list[str]:
+    """What runs `command`, or attaches to that process, and writes its trace. Raises `FileNotFoundError` without strace."""
     strace = shutil.which("strace")
     if strace is None:
         raise FileNotFoundError("strace is not installed: it records the system calls (Debian: apt-get install strace)")
-    wanted = ",".join((*FILES, *PROCESSES, *REFUSED, *(SOCKETS if sockets else ())))
+    wanted = ",".join((*FILES, *PROCESSES, *REFUSED, *also, *(SOCKETS if sockets else ())))
     without_data = "readv" if sockets else "read,readv"  # what comes from a file is not needed
-    return [strace, *OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), "--", *command]
+    target = ["-p", str(command)] if isinstance(command, int) else ["-qq", "--seccomp-bpf", "--", *command]
+    return [strace, *OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), *target]
 
 
 def record(
@@ -426,10 +429,11 @@ class _Watcher:
 
     _on_linkat = _on_link
 
-    def _on_symlink(self, call: Call) -> None:
+    def _on_symlink(self, call: Call) -> list[Action]:
         where = call.arguments.partition(", ")[2]
         if self._is_inside(path := self._path(replace(call, arguments=where))):
             self._links.add(path)
+        return []
 
     _on_symlinkat = _on_symlink
 

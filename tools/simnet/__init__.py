@@ -6,7 +6,7 @@ Start with these modules, which join the parts:
     host         `Host`: its programs; crash, restart, pause
     network      `Network`: cuts between hosts
     faults       random faults
-    one_call     `check_crashes`: a sweep of one function
+    one_call     `check_crashes` without a folder: a sweep of one function
     report       what a person needs to understand a failure
     other_tools  time-machine and pyfakefs, which change the same things as a world
 

@@ -1,4 +1,4 @@
-"""`check_crashes`: a sweep of one function, without a marker, a fixture or a host."""
+"""`check_crashes` without a folder: a sweep of one function, without a marker, a fixture or a host."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shardkv.tools.simnet.base.current import HostCrashed, NotSimulated, playing
 from shardkv.tools.simnet.base.module_state import ModuleState
 from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.sweeps.play import Play
-from shardkv.tools.simnet.sweeps.sweep import RUNS, Ending, Sweep, is_timeout
+from shardkv.tools.simnet.sweeps.sweep import Ending, Sweep, is_timeout
 from shardkv.tools.simnet.world import World
 
 SHOWN = 3
@@ -37,36 +37,15 @@ _kept: dict[tuple[str, str], str] = {}
 """The folder that was kept for each test and cause. Hypothesis makes a test fail many times, and shows the last."""
 
 
-def check_crashes(
-    action: Callable[[], object],
-    *,
-    check: Callable[[bool], object] | Callable[[], object],
-    setup: Callable[[], object] | None = None,
-    runs: int = RUNS,
-    strict: bool = True,
+def check_in_process(
+    action: Callable[..., object],
+    check: Callable[..., object],
+    setup: Callable[[], object] | None,
+    runs: int,
+    strict: bool,
 ) -> str:
-    """Cut the power at each file call of `action` and after it has returned, and check each disk state that can be left.
-
-    Each run begins in a new, empty current folder, so the three functions use relative paths. They may be async.
-
-    `setup` runs first. It is never crashed, and all that it writes is durable.
-
-    `check` runs after the power cut, and is never crashed. Its argument, if it takes one, says whether `action` had
-    returned. It fails by raising an exception, or by returning `False`. Results other than `None` and booleans are a
-    `TypeError`.
-
-    If there are more than `runs` states, a sample is tried. Returns a line that says what was tried; pytest prints it.
-
-    Raises `AssertionError` if a check fails, with the file calls that were lost and the path of a copy of the folder.
-    Raises `NotSimulated` if a simulated crash may lose less than a real one; with `strict=False`, files outside of the
-    folder, variables of modules and unsafe databases only give a warning.
-    """
+    """See `check_crashes`."""
     __tracebackhide__ = True
-    for name, function in (("action", action), ("check", check), ("setup", action if setup is None else setup)):
-        if not callable(function):
-            raise TypeError(f"check_crashes: {name} must be a function, like `lambda: save(1)`, not {function!r}")
-    if type(runs) is not int or runs < 1:
-        raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
     test, sweep = _Test(action, check, setup, strict), Sweep(most=None, runs=runs)
     functions = ModuleState()
     functions.watch(partial(_call, action, check, setup))
@@ -75,7 +54,7 @@ def check_crashes(
     if test.doubt and not sweep.failures and not sweep.problem:
         if strict:
             raise NotSimulated(f"check_crashes: {test.doubt}. {FROM_MEMORY} {NOT_STRICT}")
-        warnings.warn(f"check_crashes: {test.doubt}", stacklevel=2)
+        warnings.warn(f"check_crashes: {test.doubt}", stacklevel=3)
     playing.summaries.append((sweep.summary(), sweep.is_whole and not sweep.failures))
     if sweep.problem:
         raise AssertionError(sweep.problem)
@@ -128,7 +107,7 @@ class _Test:
             world.run(self._main, world.host("program"), play)
             ending = Ending() if self.error is None else Ending.of(self.error)
             if play.copies:
-                _keep(world, ending)
+                keep_only(world._keep_folder(), ending.cause)
         except NotSimulated as error:
             if error._is_doubt:
                 if error._is_about_memory:
@@ -172,8 +151,7 @@ class _Test:
 
     async def _check(self, host: Host, play: Play) -> None:
         __tracebackhide__ = True
-        first = list(inspect.signature(self.check).parameters.values())[:1]
-        arguments = [self.returned for one in first if one.default is one.empty or isinstance(one.default, bool | None)]
+        arguments = [self.returned] * takes_returned(self.check)
         result, looks = None, Counter[str]()
         play.relative_paths.looks = looks
         self._clear_caches()
@@ -181,7 +159,7 @@ class _Test:
             if (result := await host.run(_call, self.check, *arguments)) is False:
                 raise AssertionError("the check returned False")
         except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
-            if not _is_failure(error):
+            if not is_failure(error):
                 raise
             if not play.cuts:
                 error.add_note("check_crashes: the check fails although the function returned and no write was lost.")
@@ -208,16 +186,22 @@ async def _call(function: Callable[..., Any], *args: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-def _is_failure(error: BaseException) -> bool:
+def takes_returned(check: Callable[..., object]) -> bool:
+    """Whether its first argument is for that, and does not only hold a default."""
+    first = list(inspect.signature(check).parameters.values())[:1]
+    return any(one.default is one.empty or isinstance(one.default, bool | None) for one in first)
+
+
+def is_failure(error: BaseException) -> bool:
     """Not what ends the whole test: a skip, a timeout, an interrupt, or Hypothesis' `assume`."""
     if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`
         return not is_timeout(error)
     return isinstance(error, Exception | SystemExit) and not type(error).__module__.startswith("hypothesis.")
 
 
-def _keep(world: World, ending: Ending) -> None:
-    folder = world._keep_folder()
+def keep_only(folder: str, cause: str) -> None:
+    """Remove the folder that this test has kept earlier for the same cause."""
     if test := os.environ.get("PYTEST_CURRENT_TEST"):
-        if earlier := _kept.get((test, ending.cause)):
+        if earlier := _kept.get((test, cause)):
             shutil.rmtree(earlier, ignore_errors=True)
-        _kept[test, ending.cause] = folder
+        _kept[test, cause] = folder

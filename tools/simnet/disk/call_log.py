@@ -20,7 +20,7 @@ SHOWN = 25
 class _Call:
     number: int
     text: str
-    line: Line | None
+    line: Line | str | None
     name_call: int = 0
     """Its number in `Names`, if it has changed a name."""
     file: File | None = None
@@ -40,7 +40,7 @@ class CallLog:
         self._unsynced: dict[File, list[_Call]] = {}
         self._count = self.lost = 0
 
-    def add(self, text: str, line: Line | None) -> None:
+    def add(self, text: str, line: Line | str | None) -> None:
         """A program makes a call. The next three methods say what it has done."""
         self._count += 1
         self._calls.append(_Call(self._count, text, line))
@@ -76,6 +76,7 @@ class CallLog:
         """Mark the calls that a crash has lost. `was` has the files that it has changed, as they were."""
         kept: set[tuple[File, int]] = set()
         for call in reversed(self._calls):
+            call.fate = ""
             if call.name_call in lost_names:
                 call.fate = "LOST"
             elif call.file is not None and call.file in was:

@@ -256,9 +256,9 @@ class Names:
         """Whether a call counts as durable only because of `REPLACED_PAGES`."""
         return bool(self._forgotten)
 
-    def sync(self, directory: Directory, name: str | None = None) -> None:
-        """All names of a directory are durable, or this one."""
-        calls = list(directory.pending)
+    def sync(self, directory: Directory, name: str | None = None, but: Collection[int] = ()) -> None:
+        """All names of a directory are durable, or this one. `but` has the calls that came too late for that."""
+        calls = [call for call in directory.pending if call not in but]
         if name is None:
             self._forgotten.discard(directory)
             targets = (self.pending[call][-1].directory for call in calls)

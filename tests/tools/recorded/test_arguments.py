@@ -1,0 +1,38 @@
+"""What `check_crashes` refuses before it records anything. None of this needs strace."""
+
+import pytest
+
+from shardkv.testing import NotSimulated, check_crashes
+
+
+def test_without_strace_it_says_what_to_install(folder, monkeypatch):
+    monkeypatch.setenv("PATH", str(folder))
+    with pytest.raises(NotSimulated, match="apt-get install strace"):
+        check_crashes(print, check=lambda: None, folder=folder)
+
+
+def test_a_strace_that_may_not_attach_is_quoted(folder, tmp_path, monkeypatch):
+    (fake := tmp_path / "strace").write_text("#!/bin/sh\necho Operation not permitted >&2; exit 1")
+    fake.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(NotSimulated, match=r"needs ptrace.*not permitted"):
+        check_crashes((tmp_path / "ran").touch, check=lambda: None, folder=folder)
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"recover": print}, "need folder="),
+        ({"timeout_s": 1}, "need folder="),
+        ({"action": lambda acknowledge: None}, "need folder="),
+        ({"check": lambda returned, acknowledged: None}, "need folder="),
+        ({"recover": 1}, "recover must be a function"),
+        ({"timeout_s": 0}, "above 0"),
+        ({"folder": ""}, "must be a path"),
+        ({"folder": True}, "must be a path"),
+    ],
+)
+def test_a_wrong_argument_is_named(options, words):
+    with pytest.raises((TypeError, ValueError), match=words):
+        check_crashes(**{"action": print, "check": lambda: None, **options})

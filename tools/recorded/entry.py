@@ -1,0 +1,85 @@
+"""`check_crashes`: checks its arguments, and chooses the engine."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from shardkv.tools.recorded.folder import borrowed
+from shardkv.tools.recorded.forks import Forks
+from shardkv.tools.recorded.functions import NeedsAsyncio, refusal, requires
+from shardkv.tools.recorded.trial import Trial
+from shardkv.tools.simnet.base.current import playing
+from shardkv.tools.simnet.one_call import check_in_process
+from shardkv.tools.simnet.sweeps.sweep import RUNS
+
+TIMEOUT_S = 60
+
+
+def check_crashes(
+    action: Callable[[], object] | Callable[[Callable[[Any], None]], object],
+    *,
+    check: Callable[[bool, list[Any]], object] | Callable[[bool], object] | Callable[[], object],
+    setup: Callable[[], object] | None = None,
+    folder: str | os.PathLike[str] | None = None,
+    recover: Callable[[], object] | None = None,
+    runs: int = RUNS,
+    strict: bool = True,
+    timeout_s: float = TIMEOUT_S,
+) -> str:
+    """Cut the power at each file call of `action` and after it has returned, and check each disk state that can be left.
+
+    `setup` runs first. It is never crashed, and all that it writes is durable.
+
+    `check` runs after the power cut, and is never crashed. Its first argument, if it takes one, says whether `action`
+    had returned. It fails by raising an exception, or by returning `False`. Results other than `None` and booleans are a
+    `TypeError`. All functions may be async.
+
+    With `folder`, such as `tmp_path`, strace records `setup` and `action` once, in a fork of the test. Each state is
+    checked in a new fork. The folder is their current one, and afterwards it is as it was. Each fork may take
+    `timeout_s` seconds. `action(acknowledge)` can call `acknowledge(value)`, and `check(returned, acknowledged)` gets
+    the list of values from before the cut. `recover` runs before each check, and is crashed too.
+
+    Without `folder`, the crash is simulated in the test's process. Each run begins in a new, empty current folder, so
+    the functions use relative paths, and no threads or child processes.
+
+    If there are more than `runs` states, a sample is tried. Returns a line that says what was tried; pytest prints it.
+
+    Raises `AssertionError` if a check fails, with the file calls that were lost and the path of a copy of the folder.
+    Raises `NotSimulated` if it cannot judge the program, or `folder` is given and strace is missing. With
+    `strict=False`, doubts about files outside of the folder, variables and databases only give a warning.
+    """
+    __tracebackhide__ = True
+    for name, function in {"action": action, "check": check, "setup": setup, "recover": recover}.items():
+        if not callable(function) and (function is not None or name in ("action", "check")):
+            raise TypeError(f"check_crashes: {name} must be a function, like `lambda: save(1)`, not {function!r}")
+    if type(runs) is not int or runs < 1:
+        raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
+    if type(timeout_s) not in (int, float) or not timeout_s > 0:
+        raise ValueError(f"check_crashes: timeout_s must be a number above 0, not {timeout_s!r}")
+    if folder is None:
+        if recover or timeout_s != TIMEOUT_S or requires(action, 0, "") or requires(check, 1, ""):
+            raise TypeError("check_crashes: recover=, timeout_s= and the arguments for acknowledgements need folder=")
+        return check_in_process(action, check, setup, runs, strict)
+    if not isinstance(folder, str | os.PathLike) or not folder:
+        raise TypeError(f"check_crashes: folder must be a path, like tmp_path, not {folder!r}")
+    if playing.world is not None:
+        raise refusal("folder= runs real processes, so call it outside of a simulated world")
+    if not shutil.which("strace"):
+        raise refusal("folder= needs strace. Install it with `apt-get install strace` or `dnf install strace`")
+    with borrowed(path := Path(folder).resolve()) as before:
+        trial = Trial(Forks(path, timeout_s), before, action, check, setup, recover, runs, strict)
+        summary = ""
+        with suppress(NeedsAsyncio):
+            summary = trial.run()
+        summary = summary or (trial := replace(trial, runner=asyncio.Runner())).run()
+    for text in trial.warnings:
+        warnings.warn(f"check_crashes: {text}", stacklevel=2)
+    return summary

@@ -1,0 +1,157 @@
+"""The user's folder. Its files are moved aside by one rename, and never written or deleted."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import stat
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from types import ModuleType
+from typing import NamedTuple
+
+from shardkv.tools.powercut.program import FILES_BYTES_MAX
+from shardkv.tools.recorded.functions import refusal
+
+
+class Entry(NamedTuple):
+    """A file (bytes), a symbolic link (str) or a directory (None). Hard links have the same `inode`."""
+
+    content: bytes | str | None
+    inode: int
+    status: os.stat_result | None = None
+
+
+Tree = dict[str, Entry]
+"""By relative path. A directory comes before what is in it."""
+
+
+def is_in(folder: Path | str, path: str) -> bool:
+    """Whether the path is the folder, or below it."""
+    return f"{path}/".startswith(f"{str(folder).rstrip('/')}/")
+
+
+def descriptors() -> dict[int, str]:
+    """What this process has open."""
+    found = {}
+    for number in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            found[int(number)] = os.readlink(f"/proc/self/fd/{number}")
+    return found
+
+
+@contextmanager
+def borrowed(folder: Path) -> Iterator[Tree]:
+    """Yields what the folder holds. During the block, another directory is at its path."""
+    __tracebackhide__ = True
+    lock = Path(f"{folder}.before-crashes")
+    aside = lock / folder.name
+    if lock.exists():
+        back = f"Your files are in {aside}: put that in the folder's place. Then remove" if aside.exists() else "Remove"
+        raise refusal(f"another call uses {folder}, or was killed. {back} the empty {lock}")
+    if not folder.is_dir():
+        raise ValueError(f"check_crashes: folder must be a directory that exists, like tmp_path, not {str(folder)!r}")
+    _refuse_if_in_use(folder)
+    before, undo = read_tree(folder), ExitStack()
+    try:
+        with _uninterrupted():
+            try:
+                lock.mkdir()
+                undo.callback(lock.rmdir)
+                folder.rename(aside)
+            except OSError as error:
+                raise refusal(f"{folder} cannot be moved aside ({error.strerror}). Use a folder inside it") from None
+            undo.callback(aside.rename, folder)
+            undo.callback(_remove, folder)
+        yield before
+    finally:
+        with _uninterrupted():
+            undo.close()
+
+
+@contextmanager
+def _uninterrupted() -> Iterator[None]:
+    """Ctrl-C and pytest-timeout strike after the block."""
+    with ExitStack() as later, ExitStack() as handlers:
+        for number in (signal.SIGINT, signal.SIGALRM) if threading.current_thread() is threading.main_thread() else ():
+            old = signal.signal(number, lambda caught, _: later.callback(signal.raise_signal, caught))
+            handlers.callback(signal.signal, number, old)
+        yield
+
+
+def _refuse_if_in_use(folder: Path) -> None:
+    def held() -> list[str]:
+        maps = os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
+        paths = (*descriptors().values(), *(line.split(maxsplit=5)[-1] for line in maps))
+        return [path for path in paths if is_in(folder, path)]
+
+    __tracebackhide__ = True
+    code = [str(vars(module).get("__file__")) for module in list(sys.modules.values()) if type(module) is ModuleType]
+    for needed in (os.path.realpath(tempfile.gettempdir()), sys.prefix, *code):
+        if is_in(folder, needed):
+            raise refusal(f"{folder} holds {needed}, which Python needs. Give the data a folder of its own")
+    if held():
+        gc.collect()
+        for path in held():
+            raise refusal(f"{path} is open in the test. Close it; open it in `setup` or the action, and in `check`")
+
+
+def read_tree(folder: Path) -> Tree:
+    """Raises `NotSimulated` if the folder is too large, or has special files."""
+    tree, size_bytes, paths = {}, 0, sorted(folder.iterdir())
+    for path in paths:
+        status = path.lstat()
+        if (size_bytes := size_bytes + status.st_size) > FILES_BYTES_MAX:
+            raise refusal(f"{folder} has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
+        content: bytes | str | None = None
+        if stat.S_ISDIR(status.st_mode):
+            paths += sorted(path.iterdir())
+        elif stat.S_ISLNK(status.st_mode):
+            content = os.readlink(path)
+        elif stat.S_ISREG(status.st_mode):
+            content = path.read_bytes()
+        else:
+            raise refusal(f"{path} is not a file, a directory or a symbolic link")
+        tree[str(path.relative_to(folder))] = Entry(content, status.st_ino, status)
+    return tree
+
+
+def write_tree(folder: Path, tree: Tree, *real: Tree) -> None:
+    """Replace the folder. A path has its mode from the `real` trees, and also its time if the content is the same."""
+    _remove(folder)
+    folder.mkdir(0o700)
+    first: dict[int, Path] = {}
+    for name, (content, inode, _) in tree.items():
+        path = folder / name
+        if content is None:
+            path.mkdir()
+        elif isinstance(content, str):
+            path.symlink_to(content)
+        elif first.setdefault(inode, path) is path:
+            path.write_bytes(content)
+        else:
+            path.hardlink_to(first[inode])
+    for name, (content, _, _) in reversed(tree.items()):
+        alike = [one[name] for one in real if name in one and type(one[name].content) is type(content)]
+        same = [one for one in alike if one.content == content]
+        if alike and not isinstance(content, str) and (status := (same or alike)[-1].status):
+            os.chmod(f"{folder}/{name}", status.st_mode)
+            if same and content is not None:
+                os.utime(f"{folder}/{name}", ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def _remove(path: Path) -> None:
+    """Also read-only directories. It follows no link."""
+    with suppress(FileNotFoundError):
+        if not stat.S_ISDIR(path.lstat().st_mode):
+            path.unlink()
+            return
+        path.chmod(0o700)
+        for inner in path.iterdir():
+            _remove(inner)
+        path.rmdir()

@@ -1,0 +1,180 @@
+"""Reads the trace of a fork: `powercut`'s watcher, with source lines, symbolic links and inherited descriptors."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from shardkv.tools.powercut.disk import Action, Mark, Moment, Names, Resize, Step, Write
+from shardkv.tools.powercut.program import FILES_BYTES_MAX
+from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace, Call, _Open, _Process, _Watcher, calls
+from shardkv.tools.recorded.folder import Tree, descriptors, is_in
+
+LINE, READY, ACKNOWLEDGED, RETURNED = "LRAE"
+"""The first character of a mark. After `READY`, the program is crashed."""
+
+
+def _lines(trace: Path) -> Iterator[str]:
+    with trace.open(encoding="ascii") as lines:  # the kill at the end leaves calls without a name or a result
+        yield from (line for line in lines if "???" not in line and "<detached" not in line)
+
+
+class Watcher(_Watcher):
+    """It is made just before the fork, which writes its marks to the descriptor `marks`."""
+
+    also: tuple[str, ...] = ("sendto", "sendmsg", "bind")
+
+    def __init__(self, folder: Path, before: Tree, marks: int) -> None:
+        files = {number: _Open(path=path, marks=number == marks) for number, path in descriptors().items()}
+        super().__init__(str(folder), None, _Process(str(folder), files))
+        self.lines: dict[int, str] = {}
+        """By call."""
+        self.targets: dict[int, str] = {}
+        """Of symbolic links, by node."""
+        self.threads: set[int] = set()
+        """Those that have made steps since `READY`."""
+        self._escapes: list[str] = []
+        self._line_of: dict[int, str] = {}  # by thread; 0 has the latest
+        self._made_outside: set[str] = set()
+        self._mapped: set[int | None] = set()
+        self._output = {files[number].path for number in (1, 2) if number in files}
+        logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
+        self._output |= {getattr(one, "baseFilename", "") for one in logs}
+        self.steps += [Step(-1, moment, action) for action in self._existing(before) for moment in Moment]
+
+    def _existing(self, before: Tree) -> list[Action]:
+        actions, nodes = list[Action](), dict[int, int]()
+        for name, (content, inode, _) in before.items():
+            path = f"{self._root}/{name}"
+            if inode in nodes and (where := self._parent(path)):
+                self._paths[path] = nodes[inode]
+                actions.append(Names(where[0], ((where[1], nodes[inode]),)))
+                continue
+            actions += self._make(path, content is None)
+            if isinstance(content, str):
+                self.targets[self._nodes] = content
+            elif content is not None:
+                nodes[inode] = self._nodes
+                actions += self._written(_Open(self._nodes), 0, content)
+        return actions
+
+    def read(self, trace: Path) -> None:
+        """Raises `BadTrace`."""
+        for begins, call in calls(_lines(trace)):
+            count = len(self.steps)
+            self.take(begins, call)
+            if begins and len(self.steps) > count:
+                self.lines[call.number] = self._line_of.get(call.thread, self._line_of.get(0, ""))
+                if self.steps[-1].action not in (Mark(READY), Mark(RETURNED)):
+                    self.threads.add(call.thread)
+        if max(self._sizes.values(), default=0) > FILES_BYTES_MAX:
+            raise BadTrace(f"a file has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
+        self.steps = [one for one in self.steps if not self._is_rebuilt(one.action)]
+
+    def _is_rebuilt(self, action: Action) -> bool:
+        """The states of `SHARED_FILES` would only crowd out others."""
+        return isinstance(action, Write | Resize) and action.file in self._mapped
+
+    def escapes(self) -> list[str]:
+        """What the program has changed outside of the folder. Temporary files that are gone again do not count."""
+        paths = [path for path in sorted(self.outside - self._output) if path[0] == "/" and "__pycache__" not in path]
+        return [*(f"wrote {path}" for path in paths if Path(path).is_file()), *self._escapes]
+
+    def _path(self, call: Call, which: int = 0) -> str:
+        follows = call.name.startswith(("open", "creat", "truncate", "chdir"))
+        done, parts = "", super()._path(call, which).split("/")[1:]
+        for _ in range(1000):
+            if not parts:
+                return done
+            path, target = os.path.normpath(f"{done.rstrip('/')}/{parts.pop(0)}"), None
+            if self._is_inside(path):
+                target = self.targets.get(self._paths.get(path, -1))
+            elif not is_in("/proc", path):
+                with suppress(OSError):
+                    target = os.readlink(path)
+            if target and (parts or follows):
+                done, parts = "" if target.startswith("/") else done, target.split("/") + parts
+            else:
+                done = path
+        raise BadTrace("the program used a loop of symbolic links")
+
+    def _on_symlink(self, call: Call) -> list[Action]:
+        path = self._path(replace(call, arguments=call.arguments.partition(", ")[2]))
+        if actions := self._make(path, False):
+            self.targets[self._nodes] = os.fsdecode(call.strings()[0])
+        self._made_outside.add(path)
+        return actions
+
+    def _on_open(self, call: Call) -> list[Action]:
+        if "O_TMPFILE" in call.arguments:  # it has no name, so no crash leaves it
+            return []
+        if "O_CREAT" in call.arguments:
+            self._made_outside.add(self._path(call))
+        return super()._on_open(call)
+
+    def _on_bind(self, call: Call) -> None:
+        if "sun_path" in call.arguments:
+            self._made_outside.update(map(os.fsdecode, call.strings()))
+
+    def _on_unlink(self, call: Call) -> list[Action]:
+        path = self._path(call)
+        if not (self._is_inside(path) or path in self._made_outside or path in self.outside):
+            self._escapes += [f"removed {path}"] * ("AT_REMOVEDIR" not in call.arguments)
+        return super()._on_unlink(call)
+
+    def _on_mmap(self, call: Call) -> None:
+        super()._on_mmap(call)
+        opened = self._process.files.get(int(call.arguments.split(", ")[4]))
+        if opened and opened.path.endswith(SHARED_FILES) and "PROT_WRITE" in call.arguments:
+            self._mapped.add(opened.node)
+
+    def _on_write(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor(), _Open())
+        if opened.path.startswith("socket:") and opened.path not in self._output:
+            self._escapes.append("sent data to a socket that the test has opened")
+        if not opened.marks:
+            return super()._on_write(call)
+        text = os.fsdecode(call.strings()[0])
+        if text == READY:
+            self.threads.clear()
+        elif text[0] == LINE:
+            self._line_of[call.thread] = self._line_of[0] = text[1:]
+            return []
+        return [Mark(text)]
+
+    _on_symlinkat = _on_symlink
+    _on_unlinkat = _on_unlink
+    _on_openat = _on_openat2 = _on_creat = _on_open
+    _on_writev = _on_sendto = _on_sendmsg = _on_write
+
+
+class CheckWatcher(Watcher):
+    """What a check looks at. It is not crashed, so it may do what the model lacks."""
+
+    also = (*Watcher.also, "%file")
+
+    def __init__(self, folder: Path, before: Tree, marks: int) -> None:
+        super().__init__(folder, before, marks)
+        self.has_looked = False
+        self.opened: set[str] = set()
+
+    def read(self, trace: Path) -> None:
+        """Failed calls count too: a check may look for a file that is not there."""
+        for begins, call in calls(_lines(trace), failed=True):
+            with suppress(BadTrace):
+                if call.result >= 0:
+                    self.take(begins, call)
+                if begins and any(word in call.name for word in ("open", "stat", "access", "readlink")):
+                    self._look(call)
+
+    def _look(self, call: Call) -> None:
+        self._process = self._processes.get(call.thread, self._first)
+        if any(call.strings()[:1]):
+            path, opens = self._path(call), call.name.startswith("open")
+            self.has_looked |= self._is_inside(path) or (opens and path == self._root)
+            if opens:
+                self.opened.add(path.removeprefix(f"{self._root}/"))
