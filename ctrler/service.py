@@ -20,6 +20,7 @@ from typing import Any
 
 import trio
 
+from shardkv.client.controller_caller import digest_of
 from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.client.router import Routing, encode_routing
 from shardkv.codes import Code, bad_request, error
@@ -173,7 +174,9 @@ class ControllerService:
         on_event: Callable[[dict[str, Any]], None] = lambda event: None,
         log: Log | None = None,
         renewed: bool = False,
+        replica: Replica | None = None,
     ) -> None:
+        self._replica = replica
         self.group = group
         self.machine = machine
         self.shards = shards
@@ -303,7 +306,8 @@ class ControllerService:
             grants = None if tokens is None else [list(grant) for grant in unpack_grants(tokens)]
         except CodecError as problem:
             return error(Code.REFUSED, str(problem))
-        return [int(Code.OK), repairs.epoch if num else 0, num, gid in repairs.retired, grants]
+        digest = [digest_of(self._replica.controllers())] if self._replica and self._replica.hears_all() else []
+        return [int(Code.OK), repairs.epoch if num else 0, num, gid in repairs.retired, grants, *digest]
 
     def _enqueue(self, request: Call) -> None:
         if not self.group.is_leader():
@@ -694,6 +698,7 @@ async def run_controller(
             on_event=on_event,
             log=replica.failed,
             renewed=any(map(is_renewed, settings.incarnations.values())),
+            replica=replica,
         )
 
     kind = KvsrvReplica if settings.is_kvsrv else partial(RaftReplica, hardware=hardware)

@@ -63,7 +63,8 @@ class Silence:
         so a pause of this process is no silence of the other one."""
         rounds = 0
         while rounds < SILENT_ROUNDS:
-            await self.asked.wait()
+            if not self.asked.is_set():  # waiting would cost a turn of the loop
+                await self.asked.wait()
             self.asked = trio.Event()
             await trio.sleep(SIGN_S)
             rounds, self.heard = 0 if self.heard else rounds + 1, False

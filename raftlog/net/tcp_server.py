@@ -158,6 +158,7 @@ class TcpServer:
         self._giving = False
         self._flush = trio.Event()
         self._open = self.counts.open
+        self._without_clients = trio.lowlevel.ParkingLot()
         self._admission = Admission(self._limits, self.counts)
         self._newcomers = Newcomers()
         self._arriving: dict[ClientConnection, int] = {}
@@ -192,6 +193,8 @@ class TcpServer:
 
     async def _show_life(self) -> None:
         while True:
+            if not self._open:
+                await self._without_clients.park()
             await trio.sleep(SIGN_S)
             for client in self._open:
                 if client.arrivals and (client.outstanding or client.resting or client.queued):
@@ -428,6 +431,7 @@ class TcpServer:
                     self._shares.setdefault(hello.token, Quota(self._limits)),
                 )
                 self._open[client] = None
+                self._without_clients.unpark_all()
                 self._check_token(client)  # it may have been revoked during the handshake
                 nursery.start_soon(client.write, stream)
                 try:

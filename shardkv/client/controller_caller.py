@@ -8,12 +8,17 @@ address turns out to be a peer of a shard group, the controllers that it names t
 **Old controllers** may come back after `shardkv ctrl rebuild`, elect a leader, and answer as if nothing had happened. Only
 the new ones know better. So peers and clients ask all (`ask_all`), and the highest epoch wins. A controller that does
 not lead adds its epoch to NOT_LEADER, so one new controller is enough to outweigh the old ones.
+
+A leader that hears all its members ends its reply to STANDING with the `digest_of` their addresses. If these are exactly the
+addresses that a peer knows, no new controller is at any of them, so `poll` asks only the leader until its reply changes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from hashlib import blake2b
 from math import inf
 from random import Random
 from typing import Any
@@ -50,6 +55,11 @@ Follow = Callable[[str], Awaitable[Sequence[str]]]
 """The addresses to ask instead of one at which no controller listens."""
 
 
+def digest_of(addresses: Sequence[str]) -> int:
+    """A number for a set of addresses. Every release accepts one number at the end of a reply, but no list."""
+    return int.from_bytes(blake2b("\n".join(sorted(set(addresses))).encode(), digest_size=7).digest(), "big")
+
+
 class ControllerCaller(GroupCaller):
     """A `GroupCaller` of group 0 that learns its addresses. Those that it was given stay (but see `choose`): the caller
     may be unable to reach the controllers at the addresses that the peers use."""
@@ -82,6 +92,11 @@ class ControllerCaller(GroupCaller):
         keep them from their turn."""
         self._told_at = -inf
         self._turns = 0
+        self._answered: set[str] = set()
+        """Those that have answered the last `ask_all`."""
+        self._confirmed: list[Any] | None = None
+        """The last reply to `poll`, if it has confirmed the addresses."""
+        self._unconfirmed = trio.lowlevel.ParkingLot()
 
     async def attempt(
         self,
@@ -138,6 +153,7 @@ class ControllerCaller(GroupCaller):
         with trio.move_on_after(wait_s):
             await asking.run((*self.addresses, *self._unheard))
         self._epochs |= asking.epochs
+        self._answered = set(asking.epochs)
         self.epoch = max([self.epoch, *asking.epochs.values()])
         if not asking.replies or max(asking.replies)[0] < self.epoch:
             return None
@@ -145,6 +161,29 @@ class ControllerCaller(GroupCaller):
         self.addresses = tuple(dict.fromkeys((*self.addresses, self.likely_leader)))
         self.denied, self._turned_away = {}, {}
         return reply
+
+    async def poll(self, method: int, args: list[Any], age_of: AgeOf) -> list[Any] | None:
+        """As `ask_all`, for one task that repeats a question. Only the leader is asked while nothing changes."""
+        began = trio.current_time()
+        if self._confirms(self._confirmed, self.addresses):
+            with trio.move_on_after(AGAIN_S), suppress(CallFailed, CodecError):
+                body = await self.rpc.call(self.likely_leader, method, args, gid=0, timeout_s=ALL_S)
+                if reply_array(body) == self._confirmed:
+                    self._told_at = trio.current_time()
+                    return self._confirmed
+        self._confirmed = None
+        self._unconfirmed.unpark_all()
+        reply = await self.ask_all(method, args, age_of, ALL_S - min(AGAIN_S, trio.current_time() - began))
+        self._confirmed = reply if self._confirms(reply, self.addresses) else None
+        return reply
+
+    def _confirms(self, reply: list[Any] | None, addresses: Sequence[str]) -> bool:
+        return reply is not None and reply[-1] == digest_of(addresses) and self._answered == set(addresses)
+
+    async def wait_while_confirmed(self, addresses: Sequence[str]) -> None:
+        """Return as soon as `poll` does not confirm that the controllers are at these addresses."""
+        if self._confirms(self._confirmed, addresses):
+            await self._unconfirmed.park()
 
     async def look(self, wait_s: float = ALL_S) -> Routing | None:
         """The configuration, by `ask_all`. Where the controllers are now is found out afterwards."""

@@ -34,7 +34,7 @@ this often: a removed peer that starts again reports its address, too."""
 LOOK_S = 1.0
 """How often a leader looks whether it has something new to report."""
 FOLLOW_S = 2.0
-"""How often a peer asks where the controllers are."""
+"""How often a peer asks where the controllers are, unless their leader confirms the addresses that it knows."""
 
 
 class AddressReport:
@@ -86,6 +86,8 @@ class AddressReport:
     async def _report_members(self, controllers: ControllerCaller) -> None:
         told, again_at = None, 0.0
         while True:
+            while not self._replica.node.is_leader():
+                await self._replica.node.role_change()
             await trio.sleep(LOOK_S)
             report = self._members()
             if report is not None and (report != told or trio.current_time() >= again_at):
@@ -108,6 +110,7 @@ class AddressReport:
         replica = self._replica
         while True:
             await trio.sleep(FOLLOW_S)
+            await controllers.wait_while_confirmed(replica.book.controllers)
             if replica.level.committed() < features.MEMBER_CHANGES:
                 continue
             with suppress(CallFailed, CodecError):

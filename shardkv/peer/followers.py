@@ -6,6 +6,8 @@ one that was committed `PATIENCE_S` ago.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
 from shardkv.peer.status import PATIENCE_S, Follower, Problem
@@ -14,6 +16,9 @@ from shardkv.raftlog.state import Leader, Progress
 
 LOOK_S = 1.0
 """How often a leader notes what its followers must reach."""
+ANSWERED_S = 1.25
+"""A little more than the time between the heartbeats of an idle group. It does not grow with slower heartbeats, because it
+limits how long a leader speaks for a follower that is gone."""
 
 
 class FollowerWatch:
@@ -47,6 +52,13 @@ class FollowerWatch:
             Follower(peer, self._problem(peer, progress), max(0, state.commit - progress.match))
             for peer, progress in sorted(state.role.progress.items())
         ]
+
+    def all_answer(self, is_connected: Callable[[int], bool]) -> bool:
+        """Whether this peer leads, and all other members are connected and have answered within `ANSWERED_S`."""
+        role, since = self._node.core.state.role, self._node.clock() - ANSWERED_S
+        return isinstance(role, Leader) and all(
+            is_connected(peer) and progress.heard >= since for peer, progress in role.progress.items()
+        )
 
     def _open_goal(self, peer: int, progress: Progress) -> tuple[int, float] | None:
         goal = self._goals.get(peer)

@@ -281,6 +281,10 @@ class RaftReplica(Replica):
         """See `Replica`."""
         return self.book.controllers if self.settings.gid else self._members.controllers()
 
+    def hears_all(self) -> bool:
+        """See `Replica`."""
+        return self._followers.all_answer(self._transport.reaches)
+
     async def lag(self) -> str:
         """See `Replica`. A follower's own commit index ends where its log does, so only the leader can tell."""
         state, gid = self.node.core.state, self.settings.gid

@@ -125,6 +125,10 @@ class Replica(ABC):
         """Where the controllers are now."""
         return self.book.controllers
 
+    def hears_all(self) -> bool:
+        """Whether it leads, and every other member is connected and answers its heartbeats."""
+        return False
+
     @cached_property
     def to_controllers(self) -> ControllerCaller:
         """For all calls that the peer makes to the controllers, so that each profits from what the others find out."""

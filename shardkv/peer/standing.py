@@ -1,11 +1,12 @@
 """Which controllers a peer believes, and whether its group is still wanted.
 
-Every peer asks all controllers before it opens its port, and then every few seconds (`shardkv.peer.tokens`):
+Every peer asks the controllers before it opens its port, and then every few seconds (`shardkv.peer.tokens`):
 
     STANDING  [gid, {peer name: address} | null]    [epoch, num, retired, tokens | null]
 
 A peer names itself if its group has had shards. So new controllers learn that the cluster has a past. `num` is that of the
-configuration, and `tokens` is null if none was ever made.
+configuration, and `tokens` is null if none was ever made. `shardkv.client.controller_caller` says when the reply ends
+with a digest, which lets the peer ask only the leader.
 
 **The rules**:
 
@@ -96,10 +97,10 @@ class Standing:
 
     async def ask(self, take: Callable[[Any], None], deadline_s: float) -> None:
         """Ask once. `take` gets the list of tokens, not yet checked, unless the peer keeps the one that it has. Raises
-        `Retired`, `Unavailable`, `CodecError`, and `Refused` if the controllers are not believed. If `ask_all` finds no
+        `Retired`, `Unavailable`, `CodecError`, and `Refused` if the controllers are not believed. If `poll` finds no
         leader, this waits `deadline_s` for one."""
         args = [self._gid, self._me if self._past().had_shards else None]
-        body = await self._controllers.ask_all(STANDING, args, _age_of)
+        body = await self._controllers.poll(STANDING, args, _age_of)
         if body is None:  # the error says why
             body = await self._controllers.call(STANDING, args, deadline_s=deadline_s)
         reply = decode_reply(body, 4)

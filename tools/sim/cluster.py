@@ -180,6 +180,7 @@ class SimCluster(CrashableGroups):
             page_bytes=self._page_bytes,
             cluster=self._id,
             renewed=self._renewed,
+            replica=alive.replica,
         )
         if alive.replica is not None:
             alive.service = service

@@ -1,0 +1,135 @@
+"""Idle peers poll only the controllers' leader, and notice every change within one poll all the same."""
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from shardkv.client.controller_caller import ALL_S, ControllerCaller, digest_of
+from shardkv.client.router import STANDING
+from shardkv.codes import Code
+from shardkv.peer.address_report import AddressReport
+from shardkv.peer.followers import ANSWERED_S
+from shardkv.peer.standing import OwnPast, Retired, Standing
+from shardkv.peer.tokens import ASK_S
+from shardkv.protocol import Method
+from shardkv.raftlog.net.base import CallFailed
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.types import LEVEL
+from shardkv.testing import World, start_cluster
+
+ALL = ["a:1", "b:1", "c:1"]
+FOLLOWER = [int(Code.NOT_LEADER), 0, "a:1"]
+
+
+def leader(*, epoch=0, retired=False, tokens=(), hears=ALL):
+    return [int(Code.OK), epoch, 1, retired, list(tokens), *([digest_of(hears)] if hears else [])]
+
+
+class Peer:
+    """With a network on which each address gives a fixed reply. None is silence."""
+
+    def __init__(self):
+        self.replies = {"a:1": leader(), "b:1": FOLLOWER, "c:1": FOLLOWER}
+        self.members, self.asked, self.tokens = ALL, [], []
+        self.caller = ControllerCaller(self, ALL, rng=Random(1))
+        self.standing = Standing(self.caller, 1, {}, OwnPast, None)
+
+    async def call(self, address, method, args, **_):
+        self.asked.append(address)
+        await trio.sleep(0.001)
+        if address not in self.replies:
+            raise CallFailed("refused", sent=False)
+        if method == Method.PEER_INFO:
+            return [int(Code.OK), {"controllers": self.members}]
+        return self.replies[address] or await trio.sleep_forever()
+
+    async def poll(self, times=1):
+        for _ in range(times):
+            self.asked = []
+            await self.standing.ask(self.tokens.append, 0.0)
+        return sorted(self.asked)
+
+
+@pytest.fixture
+async def idle(autojump_clock):
+    peer = Peer()
+    assert await peer.poll() == ALL
+    assert await peer.poll() == ["a:1"]
+    return peer
+
+
+@pytest.mark.parametrize("hears", [None, ALL[:2], [*ALL, "d:1"]], ids=["0.7.0", "fewer", "more"])
+async def test_all_are_asked_unless_the_leader_speaks_for_exactly_them(idle, hears):
+    idle.replies["a:1"] = leader(hears=hears)
+    assert await idle.poll(3) == ALL
+
+
+async def test_a_controller_that_only_the_leader_reaches_is_still_asked(autojump_clock):
+    peer = Peer()
+    del peer.replies["c:1"]
+    assert await peer.poll(3) == ALL
+
+
+@pytest.mark.parametrize("address", ["c:1", "new:1"])
+async def test_a_new_controller_outweighs_the_old_leader_at_the_next_poll(idle, address):
+    idle.replies |= {"a:1": leader(hears=None if address in ALL else ALL), address: leader(epoch=1, retired=True)}
+    idle.caller.know([address], replace=False)
+    with pytest.raises(Retired):
+        await idle.poll()
+
+
+async def test_a_silent_leader_delays_new_tokens_no_longer_than_asking_all_does(idle):
+    idle.replies |= {"a:1": None, "b:1": leader(tokens=["new"], hears=None)}
+    with trio.fail_after(ALL_S + 0.01):
+        await idle.poll()
+    assert idle.tokens[-1] == ["new"]
+
+
+async def test_addresses_are_asked_for_as_soon_as_they_change(idle, nursery):
+    stored = []
+    book = SimpleNamespace(controllers=ALL, set_controllers=stored.append)
+    replica = SimpleNamespace(book=book, rpc=idle, level=SimpleNamespace(committed=lambda: LEVEL))
+    nursery.start_soon(AddressReport(replica)._follow, idle.caller)
+    await trio.sleep(10.5)
+    assert not stored
+    idle.members = [*ALL[:2], "moved:1"]
+    idle.replies["a:1"] = leader(hears=idle.members)
+    await idle.poll()
+    await trio.sleep(0.01)
+    assert stored == [tuple(idle.members)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("silently", [False, True])
+def test_a_leader_stops_speaking_for_a_follower_that_is_gone(monkeypatch, silently):
+    calls, call = [], TcpRpcClient.call
+
+    def counted(self, address, method, args, **more):
+        if method != STANDING or args[0] == 1:  # a controller that is cut off asks all anyway
+            calls.append((address, method))
+        return call(self, address, method, args, **more)
+
+    async def body():
+        cluster = await start_cluster(world, groups=1, replicas=1)
+        addresses = cluster.addresses(0)
+        leads = addresses.pop(await cluster.leader(0))
+        await trio.sleep(3 * ASK_S)
+        calls.clear()
+        await trio.sleep(3 * ASK_S)
+        assert set(calls) == {(leads, STANDING)}
+        gone, address = addresses.popitem()
+        if silently:
+            world.net.partition([gone], cluster.addresses(0).keys() - {gone})
+        else:
+            await cluster.kill(gone)
+        await trio.sleep(ASK_S + 0.1 + silently * ANSWERED_S)
+        assert (address, STANDING) in calls
+
+    monkeypatch.setattr(TcpRpcClient, "call", counted)
+    world = World(1)
+    try:
+        world.run(body)
+    finally:
+        world.close()
