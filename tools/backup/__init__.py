@@ -5,6 +5,7 @@ restore   give a new cluster its shards and its first configuration
 floor     the floor of versions after a restore
 frames    the frames of backups and exports
 file      the file of a backup: its writer and its reader
+target    where a new backup goes: a file or a stream
 take      write a cluster to a backup
 spool     the keys of a backup, in any number of shards
 runs      lists of pages in a temporary file

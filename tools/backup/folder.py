@@ -26,8 +26,9 @@ from shardkv.store.directory import locked_directory, make_directory, names_in_u
 from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import check_stamp, read_stamp
-from shardkv.tools.backup.file import CheckingWriter, Header, NewBackup, Progress, ShardHead, Totals, quiet
+from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, quiet
 from shardkv.tools.backup.source import OldShards, checked_rows
+from shardkv.tools.backup.target import Target, new_backup
 
 UNFINISHED = "state.restoring"
 """The database is in here while it is filled. It stays after a failure, because `shardkv.open` refuses a folder that has only
@@ -37,13 +38,13 @@ ROW_BYTES = 256
 """What a row counts for a batch, beside its own bytes."""
 
 
-def back_up_folder(folder: Path, file: Path, progress: Progress = quiet) -> Totals:
+def back_up_folder(folder: Path, file: Target, progress: Progress = quiet) -> Totals:
     """Write a folder to the new `file`. A program may have the folder open. Raises `Refused`, `StoreError`, and as
     `NewBackup`."""
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     state = folder / STATE
-    with NewBackup(file) as new:
+    with new_backup(file) as new:
         with (
             closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()), growing=True)) as engine,
             engine.read() as view,

@@ -123,7 +123,7 @@ class Installer:
     async def record_install(self, shard: int) -> None:
         """Nothing to record: the change can be repeated."""
 
-    async def target_is_silent(self, shard: int) -> None:
+    async def target_is_silent(self, shard: int, why: str) -> None:
         """Wait for it."""
 
 

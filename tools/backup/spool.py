@@ -29,6 +29,8 @@ class Spool(Sorter):
         self._wall_ms = wall_ms
         self._times_ms: dict[int, int] = {}
         """For shards with keys that expire: the latest wall time at which one of these was read."""
+        self.expired = 0
+        """How many of the kept keys had expired when they were read."""
         try:
             for head, page in reader.pages():
                 for shard, part in self.split(page, head.shard, reader.header.shards):
@@ -44,8 +46,10 @@ class Spool(Sorter):
         if not (expiring := rows.expiring()):
             return page
         self._times_ms[shard] = max(self._times_ms.get(shard, 1), head.wall_ms)
+        now_ms = max(head.wall_ms, self._wall_ms())
         for key, row in expiring:
             version, value, expires_ms = decode_row(b"", key, row)
+            self.expired += head.on_wall(expires_ms) <= now_ms
             place, row = bisect_left(rows.keys, key), encode_row(version, value, head.on_wall(expires_ms))
             rows.payloads[place], hashes[place] = row, row_hash(key, row)
         return HashedPage(b"", rows, hashes)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,12 +26,14 @@ from shardkv.tools.cli.common import (
     with_cluster,
 )
 from shardkv.tools.cli.data import has_store
+from shardkv.tools.cli.streams import others_may_read_output
 from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.common.failure import USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.backup.file import Progress, Totals
     from shardkv.tools.backup.spool import Spool
+    from shardkv.tools.backup.target import Target
     from shardkv.tools.cluster.files.settings import Manifest
 
 SHOW_S = 0.2
@@ -40,7 +43,8 @@ CLEAR = "\r\x1b[K"
 SHAPE = ("ctrl_peers", "groups", "replicas", "shards")
 USUAL_SHAPE = (3, 2, 3, 12)
 
-FILE = click.argument("file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE")
+FILE = click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), metavar="FILE")
+STANDARD = Path("-")
 DEADLINE = click.option(
     "--deadline",
     type=click.FloatRange(min=0, min_open=True, max=1e6),
@@ -131,6 +135,8 @@ def backup(
     Each shard is saved as of one moment after the start; different shards have different moments. FILE gets its name only
     after it was read back, and only you may read it. It needs a token with the role admin.
 
+    If FILE is -, the backup goes to standard output, through a temporary file, and the summary to standard error.
+
     With --from or --at it reads peers' directories instead, and needs no token. It warns if writes may be missing.
 
     \b
@@ -147,6 +153,9 @@ def backup(
     in_folder = not disks and store is None and connect is None and has_store(folder)  # as for `get` and `put`
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", USAGE)
+    if (piped := file == STANDARD) and sys.stdout.isatty():
+        fail("a backup is not written to a terminal: redirect standard output, or name a file", USAGE)
+    target: Target = sys.stdout.buffer if piped else file
     warnings: list[str] = []
     with counter() as progress:
         if disks or at is not None:
@@ -154,27 +163,30 @@ def backup(
                 fail(f"{'--from' if disks else '--at'} reads peers' directories, and cannot take {others[0]}", USAGE)
             if connect is not None and not disks:
                 fail("--at reads peers' directories, not the cluster in SHARDKV_CONNECT: give --from DIR", USAGE)
-            totals, warnings = _of_disks(disks or (folder,), file, at, without, progress)
+            totals, warnings = _of_disks(disks or (folder,), target, at, without, progress)
         elif in_folder:
-            totals = _of_folder(folder, file, progress)
+            totals = _of_folder(folder, target, progress)
         elif store is None:
             known = known_peers(folder, connect)
-            totals = with_cluster(known, lambda cluster: back_up(cluster, file, deadline, progress, without))
+            totals = with_cluster(known, lambda cluster: back_up(cluster, target, deadline, progress, without))
         elif others := _given("folder", "connect"):
             fail(f"--folder and {others[0]}: give only one of them", USAGE)
         else:
-            totals = _of_folder(store, file, progress)
+            totals = _of_folder(store, target, progress)
     if as_json:
-        put_out({"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes})
+        row = {"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes}
+        click.echo(json.dumps(row), err=piped)
         _warn_of_gaps(totals)
     else:
-        click.echo(f"{file}: {described(totals)}, verified")
+        click.echo(f"{'standard output' if piped else file}: {described(totals)}, verified", err=piped)
+    if piped and others_may_read_output():
+        warn("other users may read the file that now has the backup: run `chmod 600` on it")
     for line in warnings:
         warn(line)
 
 
 def _of_disks(
-    disks: tuple[Path, ...], file: Path, at: str | None, without: tuple[int, ...], progress: Progress
+    disks: tuple[Path, ...], file: Target, at: str | None, without: tuple[int, ...], progress: Progress
 ) -> tuple[Totals, list[str]]:
     from shardkv.tools.inspect.moments import parse_time
     from shardkv.tools.recovery.disk_backup import back_up_disks
@@ -186,7 +198,7 @@ def _of_disks(
     return back_up_disks(disks, file, at_ms, without, progress)
 
 
-def _of_folder(folder: Path, file: Path, progress: Progress) -> Totals:
+def _of_folder(folder: Path, file: Target, progress: Progress) -> Totals:
     from shardkv.tools.backup.folder import back_up_folder
 
     return back_up_folder(folder, file, progress)
@@ -229,7 +241,8 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     """Make a new cluster, or a folder, with the keys of the backup FILE. Nothing is overwritten.
 
     If --dir has no cluster, one is made on this machine and started, as by `up --detach`. If it is from `shardkv init`, its
-    peers must run, and no group may have joined. If the command is interrupted, run it again.
+    peers must run, and no group may have joined. If the command is interrupted, run it again. If FILE is -, the backup
+    is read from standard input.
 
     The keys keep their versions. The next write of each gets one above the floor, which is far above all earlier ones.
 
@@ -237,8 +250,10 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     Examples: shardkv restore monday.backup --dir restored
               shardkv restore monday.backup --dir larger --groups 4 --shards 64
               shardkv restore monday.backup --folder notes
-    --json: keys shards floor.
+    --json: keys (without expired ones) shards floor.
     """
+    if file == STANDARD and sys.stdin.isatty():
+        fail("a backup is not read from a terminal: redirect standard input, or name a file", USAGE)
     if store is None:
         load_peer_program()
     from shardkv.tools.serve import keep_freed_memory
@@ -254,10 +269,13 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
             keys, floor = _into_folder(file, store, above, progress)
             access = []
     if as_json:
-        put_out({"keys": keys.totals.keys, "shards": keys.shards, "floor": floor})
+        put_out({"keys": keys.totals.keys - keys.expired, "shards": keys.shards, "floor": floor})
         _warn_of_gaps(keys.totals)
     else:
-        click.echo(f"{store or folder}: restored from {described(keys.totals)}; new versions are above {floor}")
+        expired = f"; {keys.expired:,} expired, {keys.totals.keys - keys.expired:,} left" * bool(keys.expired)
+        click.echo(
+            f"{store or folder}: restored from {described(keys.totals)}{expired}; new versions are above {floor}"
+        )
     _warn_of_clock(keys.totals.header.began_ms)
     if floor >= 1 << 53:
         warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
@@ -279,12 +297,13 @@ def _read(file: Path, shards: int | None, progress: Progress) -> Spool:
     """All keys of the backup, checked. By default they are in as many shards as they were."""
     from shardkv.peer.replica import wall_ms
     from shardkv.store.engine import FormatMismatch
-    from shardkv.tools.backup.file import open_backup
+    from shardkv.tools.backup.file import BackupReader
     from shardkv.tools.backup.frames import BadFile
     from shardkv.tools.backup.spool import Spool
 
     try:
-        with open_backup(file, progress) as reader:
+        with nullcontext(sys.stdin.buffer) if file == STANDARD else file.open("rb") as stream:
+            reader = BackupReader(stream, "standard input" if file == STANDARD else str(file), progress)
             return Spool(reader, shards or (reader.header.shards if reader.header.cluster else USUAL_SHAPE[3]), wall_ms)
     except (BadFile, FormatMismatch) as error:
         fail(f"{error}. Nothing was restored", USAGE)
@@ -320,6 +339,11 @@ def _into_cluster(
         _check_cluster(folder, manifest, options)
         need_original(folder)
     with closing(_read(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
+        before, manifest = manifest, read_manifest(folder)
+        if (before and before.cluster) != (manifest and manifest.cluster):
+            fail(f"{folder} has changed while the backup was read. Nothing was restored", USAGE)
+        if manifest is not None:
+            _check_cluster(folder, manifest, options)
         source = Restore(
             keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress
         )

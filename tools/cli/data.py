@@ -267,8 +267,7 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
         with status_line() as show:
             with_client(folder, connect, deadline, work)
     except KeyboardInterrupt:
-        warn(f"interrupted; {so_far()}")
-        raise
+        raise KeyboardInterrupt(so_far()) from None
     except Failure as failure:
         fail(f"{failure.message}; {so_far()}", MAYBE if deleted or unknown else failure.exit_code)
     return deleted

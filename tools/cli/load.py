@@ -78,8 +78,7 @@ def load(
             batches = read_batches(stream, columns, warn)
             with_client(folder, connect, options["deadline"], lambda kv: _pump(kv, batches, writer, total, show))
     except KeyboardInterrupt:
-        warn(f"interrupted; {_so_far(Counts() if dry_run else counts)}")
-        raise
+        raise KeyboardInterrupt(_so_far(Counts() if dry_run else counts)) from None
     except Failure as failure:
         if as_json and not dry_run:
             put_out(asdict(counts))

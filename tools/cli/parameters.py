@@ -2,6 +2,8 @@
 a new command needs to do nothing.
 
 * A path may begin with `~`, also in a variable. An empty one is refused.
+* `-` is the standard stream where a file has `allow_dash`, and is refused for any other file. `./-` is always a file.
+* At Ctrl-C a command says what goes on (`interruptions`).
 * A number is never `nan`, and that of a group, a shard or a configuration fits into a request.
 * `--dir` on the command line beats SHARDKV_CONNECT.
 * Advice in an error names the cluster that the command was for (`for_this_cluster`).
@@ -23,7 +25,8 @@ import click
 from click.core import ParameterSource
 
 from shardkv.places import MANIFEST_FILE, TOKEN_FILE
-from shardkv.tools.common.failure import USAGE, fail
+from shardkv.tools.cli.interruptions import telling_what_goes_on
+from shardkv.tools.common.failure import USAGE, fail, warn
 from shardkv.user_files import user_path
 
 SENT_NUMBERS = ("gid", "shard", "num")
@@ -62,6 +65,10 @@ class _UserPath(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
             self.fail("it is empty", param, ctx)
+        if value == "-" and self.file_okay and not self.allow_dash:
+            self.fail("a standard stream cannot be used here; for a file named -, write ./-", param, ctx)
+        if value != "-" and self.allow_dash and Path(value) == Path("-"):  # `Path` drops the ./
+            value = Path(value).absolute()
         try:
             return super().convert(os.fspath(user_path(value)) if str(value).startswith("~") else value, param, ctx)
         except ValueError as error:
@@ -83,7 +90,13 @@ def _checked(callback: Callable[..., Any]) -> Callable[..., Any]:
         if _names_a_directory(context):
             values["connect"] = context.params["connect"] = None
         context.meta[__name__] = context  # its errors are shown when its own context has ended
-        return callback(**values)
+        try:
+            with telling_what_goes_on(context.command_path.removeprefix(context.find_root().command_path).strip()):
+                return callback(**values)
+        except KeyboardInterrupt as interrupt:
+            if str(interrupt):
+                warn(f"interrupted; {for_this_cluster(str(interrupt))}")
+            raise
 
     return checked
 

@@ -7,17 +7,18 @@ from pathlib import Path
 
 from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW, page_of
-from shardkv.tools.backup.file import CheckingWriter, NewBackup, Progress, ShardHead, Totals, quiet
+from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, quiet
+from shardkv.tools.backup.target import Target, new_backup
 from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.moments import KeyRange, ShardAt
 
 
 def back_up_disks(
-    paths: Sequence[Path], file: Path, at_ms: int | None, without: Collection[int] = (), progress: Progress = quiet
+    paths: Sequence[Path], file: Target, at_ms: int | None, without: Collection[int] = (), progress: Progress = quiet
 ) -> tuple[Totals, list[str]]:
     """Write the state at a time, or at the end of the disks, to the new `file`. Also returns warnings. Raises as `cluster_at`
     and `NewBackup`."""
-    with NewBackup(file) as new, cluster_at(paths, at_ms, KeyRange(), for_backup=True, without=without) as found:
+    with new_backup(file) as new, cluster_at(paths, at_ms, KeyRange(), for_backup=True, without=without) as found:
         writer = CheckingWriter(new.stream, found.header)
         for shard in range(found.header.shards):
             copy = found.copies.get(shard, ShardAt(shard))

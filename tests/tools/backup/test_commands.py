@@ -17,8 +17,10 @@ from shardkv.shard_copy import first_count
 from shardkv.store import lmdb_engine
 from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
+from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from tests.support.cli import INIT, call, names_in
 
 
 def do(*words, code=0):
@@ -210,3 +212,43 @@ def test_an_embedded_store_may_grow_while_its_backup_begins(tmp_path, monkeypatc
     write(1)
     monkeypatch.setattr(lmdb_engine, "open_to_read", open_and_grow)
     assert backup_folder.back_up_folder(tmp_path / "store", tmp_path / "backup").keys == 20
+
+
+def test_a_backup_goes_through_a_pipe(file, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sent = call("backup", "-", "--folder", "old", "--json")
+    assert json.loads(sent.stderr)["bytes"] == len(sent.stdout_bytes) and not (tmp_path / "-").exists()
+    for length in (0, 100, -1):
+        cut = call("restore", "-", "--folder", "new", input=sent.stdout_bytes[:length])
+        assert cut.exit_code == 2 and "standard input" in cut.stderr and not (tmp_path / "new").exists()
+    assert call("restore", "-", "--folder", "new", input=sent.stdout_bytes).exit_code == 0
+    assert do("get", "a", "--dir", "new") == "2"
+
+
+def test_a_file_may_be_named_like_the_standard_stream(file, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    do("backup", "./-", "--folder", "old")
+    assert "fine" in do("inspect", "verify", "./-")
+    assert do("restore", "./-", "--folder", "new", "--json")["keys"] == 4
+
+
+def test_a_pipe_gets_nothing_of_a_backup_that_fails(file, tmp_path):
+    with files_up_to(1 << 19):
+        done = call("backup", "-", "--folder", tmp_path / "old")
+    assert (done.exit_code, done.stdout_bytes) == (3, b"") and "TMPDIR" in done.stderr
+
+
+def test_expired_keys_do_not_count_as_restored(file, tmp_path, monkeypatch):
+    monkeypatch.setattr(replica, "wall_ms", lambda: time.time_ns() // 10**6 + 7_200_000)
+    assert "expired, 3 left" in do("restore", file, "--folder", tmp_path / "told")
+    assert do("restore", file, "--folder", tmp_path / "new", "--json")["keys"] == 3
+    assert len(do("scan", "--dir", tmp_path / "new").splitlines()) == 3
+
+
+@pytest.mark.parametrize(("where", "told"), [("--folder", "nothing is overwritten"), ("--dir", "has changed while")])
+def test_a_restore_leaves_alone_what_appears_while_it_reads(file, tmp_path, monkeypatch, where, told):
+    do("init", "--out", tmp_path / "other", *INIT)
+    before = names_in(tmp_path / "other")
+    monkeypatch.setattr(Spool, "merge", lambda self: (tmp_path / "other").rename(tmp_path / "new"))
+    assert told in do("restore", file, where, tmp_path / "new", code=2)
+    assert names_in(tmp_path / "new") == before

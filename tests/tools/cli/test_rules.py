@@ -54,6 +54,16 @@ def test_the_rules_reach_every_command():
         assert all(one.opts[0] in PAGE_OPTIONS for one in command.params if "html" in one.name), name
 
 
+def test_a_dash_is_the_standard_stream_of_four_commands_and_no_other_file():
+    files = [(name, one.type) for name, command in commands() for one in command.params]
+    files = [(name, kind) for name, kind in files if isinstance(kind, click.Path) and kind.file_okay]
+    assert {name.split()[1] for name, kind in files if kind.allow_dash} == {"backup", "restore", "load", "check"}
+    for _, kind in files:
+        if not kind.allow_dash:
+            with pytest.raises(click.BadParameter, match="standard stream"):
+                kind.convert("-", None, None)
+
+
 def test_a_tilde_works_in_options_variables_and_python(notes, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)

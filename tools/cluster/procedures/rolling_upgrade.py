@@ -58,8 +58,10 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
     try:
         await upgrade(cluster.controllers, LEVEL)
     except Maybe:
-        waits = "It waits while the configuration changes (`shardkv ctrl status`)"
-        raise NotUpgraded(f"no end after {CHANGE_DEADLINE_S:g} s. {waits}; run this again") from None
+        raise NotUpgraded(
+            f"no end after {CHANGE_DEADLINE_S:g} s. If it was waiting for a change (`shardkv ctrl status`), it is dropped. "
+            "Otherwise it may continue: `shardkv status` shows the level, and a rerun finishes it"
+        ) from None
     except Refused as refused:
         if group_levels(await cluster.serving_peers()).get(0, LEVEL) < LEVEL:
             raise Refused(f"{refused}. Nothing was changed") from refused

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
-from pathlib import Path
 from random import SystemRandom
 
 from shardkv.client.api import make_client
@@ -16,8 +15,9 @@ from shardkv.errors import Refused
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import code_in, controllers_in
-from shardkv.tools.backup.file import Header, NewBackup, Progress, Totals, quiet
+from shardkv.tools.backup.file import Header, Progress, Totals, quiet
 from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
+from shardkv.tools.backup.target import Target, new_backup
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.common.failure import USAGE, fail
 
@@ -28,14 +28,14 @@ def _wall_ms() -> int:
 
 async def back_up(
     cluster: RunningCluster,
-    file: Path,
+    file: Target,
     deadline_s: float = DEADLINE_S,
     progress: Progress = quiet,
     without: Collection[int] = (),
 ) -> Totals:
     """Write a running cluster to the new `file`, `without` the shards of some groups. Raises `Unavailable`, `Refused`,
     `Failure`, and as `NewBackup`; then there is no file."""
-    with NewBackup(file) as new:
+    with new_backup(file) as new:
         header = await _header(cluster, deadline_s, without)
         router = make_client(cluster.rpc, cluster.known.contacts, SystemRandom())._router
         backup = ClusterBackup(router, _wall_ms, deadline_s=deadline_s, progress=progress)

@@ -1,0 +1,46 @@
+"""What a command that changes something says when it ends early. `parameters` applies it to every command.
+
+A procedure that knows more, as `shardkv.tools.cluster.remote.changes` does, gives its `KeyboardInterrupt` a text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from shardkv.errors import Unavailable, leaves
+from shardkv.tools.common.failure import Failure
+
+_UNKNOWN = "it is not known whether"
+_RERUN = "it may be partly done: `shardkv status` shows the state, and a rerun finishes it"
+_TEXTS = {
+    ("put", "add", "delete"): f"{_UNKNOWN} the last write takes effect: `shardkv get` shows a key's present value",
+    ("up", "down", "peer start", "peer stop", "peer kill"): "`shardkv status` shows which peers still run",
+    ("peer add", "peer remove", "peer replace", "group add", "group remove"): _RERUN,
+    ("recover", "ctrl rebuild", "ctrl renew", "upgrade"): _RERUN,
+    ("ctrl join", "ctrl leave", "ctrl move"): f"{_UNKNOWN} the change has begun: `shardkv ctrl status` shows that",
+    ("ctrl cancel", "ctrl forget"): f"{_UNKNOWN} the controllers have done it: `shardkv ctrl status` shows that",
+    ("token add",): f"{_UNKNOWN} the token was made: if `shardkv token list` has it, remove it, and add it again",
+    ("token remove",): f"{_UNKNOWN} the token is revoked: `shardkv token list` shows that",
+    ("restore",): "the restore does not continue: a rerun with the same backup finishes it",
+    ("backup",): "the backup does not continue: its file exists only if it is complete, and a stream may be cut short",
+    ("inspect export", "inspect import", "inspect copy", "inspect repair"): "the copy exists only if it is complete",
+}
+WHAT_GOES_ON = {name: text for names, text in _TEXTS.items() for name in names}
+
+SILENT_WRITES = ("token add", "token remove", "ctrl forget")
+"""Their calls raise `Unavailable` at the deadline, even if the controllers have got them."""
+
+
+@contextmanager
+def telling_what_goes_on(name: str) -> Iterator[None]:
+    """Give Ctrl-C, and a timeout that says too little, the text of the command with this name."""
+    try:
+        yield
+    except KeyboardInterrupt as interrupt:
+        interrupt.args = interrupt.args or (WHAT_GOES_ON.get(name, ""),)
+        raise
+    except Failure as failure:
+        if name in SILENT_WRITES and isinstance(leaves(failure.__cause__ or failure)[0], Unavailable):
+            raise Failure(f"{failure.message}; {WHAT_GOES_ON[name]}", failure.exit_code) from failure.__cause__
+        raise
