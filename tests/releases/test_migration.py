@@ -426,6 +426,15 @@ def test_copies_of_running_peers_are_refused(cases):
         assert f"server-2-0 is running at {address}" in refused(cases / "init")
 
 
+def test_a_peer_that_starts_during_the_migration_is_refused(cases, monkeypatch):
+    (address,) = TomlTable.read(cases / "init/cluster.toml").values["groups"]["2"]["addresses"]
+    with socket.socket() as peer:
+        peer.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        peer.bind(parse_address(address))
+        monkeypatch.setattr("shardkv.tools.migration.verify", lambda *arguments: peer.listen())
+        assert f"server-2-0 is running at {address}" in refused(cases / "init")
+
+
 @pytest.mark.parametrize("name", ["init", "kvsrv"])
 def test_running_peers_are_refused_although_no_data_is_here(cases, name):
     for directory in (cases / name).glob("server-*/"):

@@ -72,6 +72,8 @@ def migrate(folder: Path, tell: Tell, *, accept_loss: bool = False) -> list[str]
             _keep_stopped(stack, folder)
             stack.callback(_undo, folder)
             _prepare(folder, tell, accept_loss)
+            if (manifest := read_old_manifest(folder)) is not None:  # again, since reading may have taken hours
+                _refuse_listening(folder, manifest)
             _decide(folder)
         return _put_in_place(folder)
 
