@@ -9,6 +9,7 @@
     logs/server-1-0.jsonl     its events since it was created
     run/server-1-0.pid        locked by its process (`shardkv.tools.cluster.processes`)
     run/group-3.lock          locked while `group add` waits, so that `group remove` leaves the peers running
+    run/copy.lock             locked while `restore` or `up --from` copies keys
     .gitignore                keeps all these out of git
     lock                      locked by the command that starts or stops something
 

@@ -290,6 +290,20 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 await trio.sleep(ASK_AGAIN_S)
             yield
 
+    @contextmanager
+    def _task_lock(self, name: str, mode: int, refusal: str = "") -> Iterator[None]:
+        """A lock for one long task, which keeps nobody from starting or stopping peers. Take it under the directory's."""
+        path = self.folder / RUN_FOLDER / f"{name}.lock"
+        with inheriting_owner(path.parent, path):
+            path.parent.mkdir(exist_ok=True)
+            path.touch()
+        with path.open("r+") as file:
+            try:
+                fcntl.flock(file, mode | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise ClusterError(f"{self.folder}: another shardkv command {refusal or 'works there now'}") from None
+            yield
+
     # --- to create it ------------------------------------------------------------------------------------------------
 
     def prepare(self, layout: Layout) -> Manifest:
@@ -402,7 +416,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return report
 
     async def _up(self, layout: Layout, report: UpReport, limit_s: float) -> None:
-        with ExitStack() as lock:
+        with ExitStack() as lock, ExitStack() as copying:
             lock.enter_context(self.locked())
             with fork_server().load(*PEER_MODULES) as loaded:  # while the directories are created
                 manifest = self.prepare(layout)
@@ -413,18 +427,17 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             async with network(manifest.cluster, token) as rpc:
                 try:
                     if source is not None:
+                        copying.enter_context(self._task_lock("copy", fcntl.LOCK_EX, "copies keys there now"))
                         with trio.fail_after(limit_s):
                             await source.before_controllers(
                                 rpc, manifest, lambda: self._start_shards(rpc, gids, report)
                             )
                     self._start_all(manifest, gids, report)
-                    if source is None:  # two commands must not copy at once
-                        lock.close()
+                    lock.close()
                     with trio.fail_after(limit_s):
                         await self.wait_leaders(rpc, gids, report)
                     if source is not None:
                         manifest = await self._copy(rpc, source, manifest)
-                        lock.close()
                     with trio.fail_after(limit_s):
                         await self._publish(rpc, manifest)
                 except trio.TooSlowError:
@@ -453,7 +466,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             return
         directory = self.folder / name
         if not has_data(directory):
-            report.troubles[name] = data_lost_text(name, directory)
+            if self._numbers(name)[0] in self._situation().down:  # `peer replace` would be refused
+                report.troubles[name] = f"{name}: its data directory {directory} is missing or empty"
+            else:
+                report.troubles[name] = data_lost_text(name, directory)
             return
         if self.failpoints is not None:
             with suppress(SettingsError):  # the peer says what is wrong
@@ -514,8 +530,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         write as soon as there is a configuration, and nobody may be told then to begin again."""
         level = max(group_levels(await self.status()).values(), default=LEVEL)
         await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
-        manifest = replace(manifest, source="")
-        write_manifest(self.folder, manifest)
+        async with self._in_turn():
+            manifest = replace(self.manifest, source="")
+            write_manifest(self.folder, manifest)
         return manifest
 
     async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
@@ -717,7 +734,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         with ExitStack() as held:
             async with self._in_turn():
                 manifest, report = self._start_group(gid, replicas)
-                held.enter_context(self._group_lock(gid, fcntl.LOCK_SH))
+                held.enter_context(self._task_lock(f"group-{gid}", fcntl.LOCK_SH))  # the join may not have arrived yet
             async with open_cluster(manifest) as remote:
                 with trio.move_on_after(limit_s) as election:
                     await self.wait_leaders(remote.rpc, [gid], report)
@@ -728,21 +745,6 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     await reach(joined(remote.controllers, gid, manifest.groups[gid].addresses), limit_s)
                 except (Maybe, Unavailable) as late:
                     raise ClusterError(f"group {gid} has not joined: {late}") from None
-
-    @contextmanager
-    def _group_lock(self, gid: int, mode: int) -> Iterator[None]:
-        """Shared by the commands that add a group, and exclusive to end its peers: a join may still be on its way.
-        The caller must hold the directory's lock when it takes this one."""
-        path = self.folder / RUN_FOLDER / f"group-{gid}.lock"
-        with inheriting_owner(path.parent, path):
-            path.parent.mkdir(exist_ok=True)
-            path.touch()
-        with path.open("r+") as file:
-            try:
-                fcntl.flock(file, mode | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise ClusterError(f"another command adds group {gid} again, so its peers keep running") from None
-            yield
 
     async def _refuse_retired(self, gid: int) -> None:
         """The peers of a group that was given up must not start, and cluster.toml must not expect them."""
@@ -796,7 +798,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 while (status := await client.status())["cleaned"] < status["current"] or status["left"]:
                     await trio.sleep(ASK_AGAIN_S)
             async with self._in_turn():
-                with self._group_lock(gid, fcntl.LOCK_EX) if manifest.local else ExitStack():
+                adding = f"adds group {gid} again, so its peers keep running"
+                with self._task_lock(f"group-{gid}", fcntl.LOCK_EX, adding) if manifest.local else ExitStack():
                     await require_reached(left(client, gid), LOCK_S / 2)
                     manifest = self.manifest
                     write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
