@@ -147,7 +147,7 @@ class Controller(Records):
         self._progress = ChangeProgress(warn)
         self._posts = 0
         self._change_scope = trio.CancelScope()  # around the change that this controller carries out
-        self._emptied: dict[int, int] = {}  # the last change that a source without its data has ended, and that group
+        self._causes: dict[int, str] = {}  # the last change that this controller has cancelled by itself, and why
 
     # --- step 1: to ask for a change, and to post it ------------------------------------------------------------------
 
@@ -263,9 +263,9 @@ class Controller(Records):
                 except ChangeOutdated:
                     pass
                 except SourceEmptied as error:
-                    self._emptied, self._progress.trouble = {num: error.gid}, ""
+                    self._progress.trouble, recover = "", command("shardkv recover", error.gid)
                     with suppress(NotRunning):
-                        await self.cancel(Cancel.SILENCE, num=num)
+                        await self._give_up(num, f"group {error.gid} has lost its data; run `{recover}`")
                 except UnexpectedReply:
                     # The reason may be that a group has not heard yet to delete an old copy, or to keep its shard.
                     await self.cleaner.clean()
@@ -277,14 +277,14 @@ class Controller(Records):
             state = await self.read_state()
         if state.change is not None and state.change.config.num == num:
             change = state.change
-        return _outcome(change, (await self.past(num)).config, self._emptied)
+        return _outcome(change, (await self.past(num)).config, self._causes)
 
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         """One attempt at steps 2 to 5."""
         old, num = state.current, change.config.num
         await self._require_no_retired(state, change)
         moves = await self._moves(old, change.config)
-        stored = RunningChange(state, self, self.directory, partial(self.cancel, Cancel.SILENCE, num=num))
+        stored = RunningChange(state, self, self.directory, partial(self._give_up, num))
         attempt = Attempt(change, moves, stored, self._progress, self._now, self._page_bytes, self._level())
         stay = await self._move_shards(attempt, old, change)
         decided = await self._record(change, change.config.keeping(old, stay))
@@ -292,7 +292,7 @@ class Controller(Records):
         self.cleaner.configs = {old.num: old, num: decided}
         if await self._put_in_force(state, decided) and self._cleans:
             await self.cleaner.clean(num, after_change=True)
-        return _outcome(change, decided, self._emptied)
+        return _outcome(change, decided, self._causes)
 
     async def _moves(self, old: ShardConfig, new: ShardConfig) -> list[Move]:
         moving = [s for s in range(len(new.shards)) if old.shards[s] != new.shards[s]]
@@ -318,7 +318,7 @@ class Controller(Records):
         ours = await self.create(config_key(wanted.num), pack_past(past))
         decided = wanted if ours else (await self.past(wanted.num)).config
         if change.request:
-            await self.create(request_key(change.request), pack_outcome(_outcome(change, decided, self._emptied)))
+            await self.create(request_key(change.request), pack_outcome(_outcome(change, decided, self._causes)))
         RECORD.done.reach()
         return decided
 
@@ -436,6 +436,10 @@ class Controller(Records):
         self._change_scope.cancel()
         return change.config.num
 
+    async def _give_up(self, num: int, why: str) -> None:
+        self._causes = {num: why}
+        await self.cancel(Cancel.SILENCE, num=num)
+
     async def cancel_if_it_needs(self, state: ConfigState, gids: Collection[int]) -> bool:
         """Cancel the running change of this state if it needs one of these groups. Returns whether it does."""
         if (change := state.running) is None:
@@ -482,15 +486,15 @@ class Controller(Records):
             raise ChangeOutdated(f"change {change.config.num} was cancelled")
 
 
-def _outcome(change: Change, decided: ShardConfig, emptied: Mapping[int, int]) -> ChangeOutcome:
+def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) -> ChangeOutcome:
     asked, num = change.config, decided.num
     if decided == asked:
         return ChangeOutcome(num)
     stay = [(gid, had) for gid, had in zip(asked.shards, decided.shards, strict=True) if gid != had]
-    if lost := emptied.get(num):
-        why = f"group {lost} has lost its data; run `{command('shardkv recover', lost)}`"
+    if num in causes:
+        why = causes[num]
     elif change.cancelled is Cancel.SILENCE:
-        why = "a group did not accept its new shards, for example because it was unreachable or out of space"
+        why = "a group did not do its step, and only the previous leading controller knew why: see `shardkv status`"
     elif change.cancelled or any(gid != NOBODY for gid, _ in stay):
         why = ""
     else:

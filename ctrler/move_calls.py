@@ -295,11 +295,11 @@ class MoveCalls:
             if reply.code is not Code.NO_SPACE:
                 STEPS[step].done.reach()
                 return reply
-            await self._check_progress(group, step, began)
+            await self._check_progress(group, step, began, "had no space")
             self._report_step(MoveStep(shard, f"{step}, no space", group.gid, began, no_space=True), shard)
             await trio.sleep(NO_SPACE_S)
 
-    async def _check_progress(self, group: ShardGroup, step: str, began: float) -> None:
+    async def _check_progress(self, group: ShardGroup, step: str, began: float, why: str = "did not answer") -> None:
         """A group has not done a step since `began`. Check whether the change still runs, and whether it should be
         cancelled."""
         await self._stored.check(group)
@@ -310,7 +310,9 @@ class MoveCalls:
             trouble = f"group {group.gid} does not answer, and may already serve shard {self.shard}: {way_out}"
             self._report_step(MoveStep(self.shard, step, group.gid, began, trouble), self.shard)
         elif step in ("probe", "copy") and (self._began_live() or await self._is_frozen()):
-            await self._stored.target_is_silent(self.shard)
+            await self._stored.target_is_silent(
+                self.shard, f"group {group.gid} {why} while it was sent shard {self.shard}"
+            )
 
     async def _is_frozen(self) -> bool:
         """Whether the source does not serve the shard any more."""

@@ -48,7 +48,7 @@ class StoredChange(Protocol):
         was cancelled."""
         ...
 
-    async def target_is_silent(self, shard: int) -> None:
+    async def target_is_silent(self, shard: int, why: str) -> None:
         """A shard is frozen or partly copied, and its target has not answered for long. Cancels the change, unless an INSTALL
         may have been sent. In that case only an operator can know whether the target will come back."""
         ...

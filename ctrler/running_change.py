@@ -16,10 +16,14 @@ from shardkv.errors import Refused
 
 
 class RunningChange:
-    """The `StoredChange` that runs in `state`. `cancel` cancels it for a silent target, and may raise `Refused`."""
+    """The `StoredChange` that runs in `state`. `cancel` cancels it for the given reason, and may raise `Refused`."""
 
     def __init__(
-        self, state: ConfigState, records: Records, directory: GroupDirectory, cancel: Callable[[], Awaitable[object]]
+        self,
+        state: ConfigState,
+        records: Records,
+        directory: GroupDirectory,
+        cancel: Callable[[str], Awaitable[object]],
     ) -> None:
         assert state.running is not None, "no change runs"
         self._records = records
@@ -53,12 +57,12 @@ class RunningChange:
         if not set((await self._directory.addresses(group.gid)).values()) <= set(group.addresses):
             raise ChangeOutdated(f"group {group.gid} has new addresses")
 
-    async def target_is_silent(self, shard: int) -> None:
+    async def target_is_silent(self, shard: int, why: str) -> None:
         """See `StoredChange`."""
         await self._read()
         if shard not in self._change.installs:
             with suppress(Refused):
-                await self._cancel()
+                await self._cancel(why)
             await self._read()
 
     async def record_install(self, shard: int) -> None:

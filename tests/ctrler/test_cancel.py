@@ -121,7 +121,7 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
                 peer.node.no_space = True
 
         stops_at(monkeypatch, "freeze", fill, after=True)
-        with pytest.raises(Refused, match="change 2 was cancelled"), trio.fail_after(SILENCE_S + 15.0):
+        with pytest.raises(Refused, match="2 was cancelled: group 2 had no space"), trio.fail_after(SILENCE_S + 15.0):
             await controller.join({2: cluster._servers(2)})
         await serves_all(cluster)
         assert await controller.cleaner.clean()

@@ -34,7 +34,7 @@ class Alone:
     async def record_install(self, shard: int) -> None:
         """Noted."""
 
-    async def target_is_silent(self, shard: int) -> None:
+    async def target_is_silent(self, shard: int, why: str) -> None:
         """It goes on waiting."""
 
 

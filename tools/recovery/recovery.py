@@ -311,7 +311,7 @@ class Recovery:
     async def record_install(self, shard: int) -> None:
         """The controllers have recorded all of them."""
 
-    async def target_is_silent(self, shard: int) -> None:
+    async def target_is_silent(self, shard: int, why: str) -> None:
         """Wait for it."""
 
 

@@ -151,5 +151,5 @@ class LiveMove:
     async def record_install(self, shard: int) -> None:
         """See `StoredChange`."""
 
-    async def target_is_silent(self, shard: int) -> None:
+    async def target_is_silent(self, shard: int, why: str) -> None:
         """See `StoredChange`."""
