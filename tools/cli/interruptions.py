@@ -22,6 +22,7 @@ _TEXTS = {
     ("ctrl cancel", "ctrl forget"): f"{_UNKNOWN} the controllers have done it: `shardkv ctrl status` shows that",
     ("token add",): f"{_UNKNOWN} the token was made: if `shardkv token list` has it, remove it, and add it again",
     ("token remove",): f"{_UNKNOWN} the token is revoked: `shardkv token list` shows that",
+    ("init",): "the files are complete if there is a cluster.toml: otherwise run it again",
     ("restore",): "the restore does not continue: a rerun with the same backup finishes it",
     ("backup",): "the backup does not continue: its file exists only if it is complete, and a stream may be cut short",
     ("inspect export", "inspect import", "inspect copy", "inspect repair"): "the copy exists only if it is complete",

@@ -153,17 +153,21 @@ def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> No
             fail(f"{folder / MANIFEST_FILE} exists already: a cluster is made once; use another --out", USAGE)
         refuse_other_data(folder)
         peers = (settings_file(folder, name).name for name in manifest.names())
-        for name in (*certificates, CA_FILE, SECRET_FILE, TOKEN_FILE, *peers):
+        for name in (names := (*certificates, CA_FILE, SECRET_FILE, TOKEN_FILE, *peers)):
             if os.path.lexists(folder / name):
                 fail(f"{folder / name} exists already: use another --out, and put your own files there later", USAGE)
         with inheriting_owner(*reversed(folder.parents), folder):
             folder.mkdir(parents=True, exist_ok=True)
         ignore_in_git(folder, quietly=True)
-        for name, text in certificates.items():
-            write_durably(folder / name, text, secret=True)
-        for gid in manifest.groups:
-            manifest.write_settings(folder, gid)
-        write_manifest(folder, manifest)
+        try:
+            for name, text in certificates.items():
+                write_durably(folder / name, text, secret=True)
+            for gid in manifest.groups:
+                manifest.write_settings(folder, gid)
+            write_manifest(folder, manifest)
+        finally:
+            for name in () if (folder / MANIFEST_FILE).exists() else names:  # they would be in the way of a rerun
+                (folder / name).unlink(missing_ok=True)
 
 
 def _certificates(names: list[str]) -> dict[str, str]:

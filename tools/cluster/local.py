@@ -409,11 +409,15 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         try:
             await self._up(layout, report, limit_s)
         except BaseException as stopped:  # tidy: to see a Ctrl-C or a cancellation; each goes on
-            if not isinstance(stopped, Exception):
+            if not isinstance(stopped, Exception) and not self._is_filled(layout, report):
                 with trio.CancelScope(shield=True):
                     await self._end(report.started)
             raise
         return report
+
+    def _is_filled(self, layout: Layout, report: UpReport) -> bool:
+        """Whether this `up` has finished a cluster with a source. A rerun would be refused, so the peers must stay."""
+        return layout.source is not None and bool(report.started) and self.manifest.published
 
     async def _up(self, layout: Layout, report: UpReport, limit_s: float) -> None:
         with ExitStack() as lock, ExitStack() as copying:
@@ -530,8 +534,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         write as soon as there is a configuration, and nobody may be told then to begin again."""
         level = max(group_levels(await self.status()).values(), default=LEVEL)
         await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
+        is_restored = manifest.origin.kind == "restore"  # that includes the first configuration
         async with self._in_turn():
-            manifest = replace(self.manifest, source="")
+            manifest = replace(self.manifest, source="", published=manifest.published or is_restored)
             write_manifest(self.folder, manifest)
         return manifest
 
