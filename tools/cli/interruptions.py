@@ -5,12 +5,6 @@ A procedure that knows more, as `shardkv.tools.cluster.remote.changes` does, giv
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
-from shardkv.errors import Unavailable, leaves
-from shardkv.tools.common.failure import Failure
-
 _UNKNOWN = "it is not known whether"
 _RERUN = "it may be partly done: `shardkv status` shows the state, and a rerun finishes it"
 _TEXTS = {
@@ -29,19 +23,5 @@ _TEXTS = {
 }
 WHAT_GOES_ON = {name: text for names, text in _TEXTS.items() for name in names}
 
-SILENT_WRITES = ("token add", "token remove", "ctrl forget")
-"""Their calls raise `Unavailable` at the deadline, even if the controllers have got them."""
-
-
-@contextmanager
-def telling_what_goes_on(name: str) -> Iterator[None]:
-    """Give Ctrl-C, and a timeout that says too little, the text of the command with this name."""
-    try:
-        yield
-    except KeyboardInterrupt as interrupt:
-        interrupt.args = interrupt.args or (WHAT_GOES_ON.get(name, ""),)
-        raise
-    except Failure as failure:
-        if name in SILENT_WRITES and isinstance(leaves(failure.__cause__ or failure)[0], Unavailable):
-            raise Failure(f"{failure.message}; {WHAT_GOES_ON[name]}", failure.exit_code) from failure.__cause__
-        raise
+ALSO_AT_TIMEOUTS = ("token add", "token remove", "ctrl forget", "restore")
+"""Their calls raise `Unavailable` at the deadline, which does not say what was done."""

@@ -24,9 +24,9 @@ from weakref import WeakSet
 import click
 from click.core import ParameterSource
 
+from shardkv.errors import Unavailable, leaves
 from shardkv.places import MANIFEST_FILE, TOKEN_FILE
-from shardkv.tools.cli.interruptions import telling_what_goes_on
-from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import USAGE, Failure, fail, warn
 from shardkv.user_files import user_path
 
 SENT_NUMBERS = ("gid", "shard", "num")
@@ -91,14 +91,23 @@ def _checked(callback: Callable[..., Any]) -> Callable[..., Any]:
             values["connect"] = context.params["connect"] = None
         context.meta[__name__] = context  # its errors are shown when its own context has ended
         try:
-            with telling_what_goes_on(context.command_path.removeprefix(context.find_root().command_path).strip()):
-                return callback(**values)
-        except KeyboardInterrupt as interrupt:
-            if str(interrupt):
-                warn(f"interrupted; {for_this_cluster(str(interrupt))}")
+            return callback(**values)
+        except (KeyboardInterrupt, Failure) as error:
+            _say_what_goes_on(context.command_path.removeprefix(context.find_root().command_path).strip(), error)
             raise
 
     return checked
+
+
+def _say_what_goes_on(name: str, error: KeyboardInterrupt | Failure) -> None:
+    if isinstance(error, Failure) and not isinstance(leaves(error.__cause__ or error)[0], Unavailable):
+        return
+    from shardkv.tools.cli.interruptions import ALSO_AT_TIMEOUTS, WHAT_GOES_ON  # `get` and `put` start without it
+
+    if isinstance(error, Failure):
+        error.message += f"; {WHAT_GOES_ON[name]}" if name in ALSO_AT_TIMEOUTS else ""
+    elif text := str(error) or WHAT_GOES_ON.get(name):
+        warn(f"interrupted; {for_this_cluster(text)}")
 
 
 def for_this_cluster(text: str) -> str:

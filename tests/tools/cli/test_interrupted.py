@@ -17,13 +17,18 @@ import trio
 
 from shardkv.client.group_caller import GroupCaller
 from shardkv.tools.cli.interruptions import WHAT_GOES_ON
+from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
 from tests.support.cli import INIT, call
 from tests.support.waiting import until
 from tests.surface.names import commands
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning"),  # peers outlive commands
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.timeout(400),
+    pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning"),  # peers outlive commands
 ]
 
 SMALL = "--ctrl-peers 1 --groups 1 --replicas 1 --shards 2"
@@ -196,6 +201,25 @@ def test_waiting_commands_name_the_fate_of_their_changes_and_let_a_peer_start():
         for process in started:
             with process:
                 process.kill()
+
+
+def test_a_revocation_that_times_out_is_not_known():
+    do(UP)
+    do("peer pause server-0-0 --dir new")
+    done = call("token", "remove", "t", "--deadline", "0.1", "--dir", "new")
+    assert done.exit_code == 3 and "not known whether the token is revoked" in done.stderr
+
+
+def test_a_removal_stops_no_peers_for_which_a_join_is_on_its_way(monkeypatch):
+    async def remove_first(cluster, *arguments):
+        with pytest.raises(ClusterError, match="adds group 2 again"):
+            await LocalCluster(cluster.folder).remove_group(2)
+
+    do(ADD)
+    do("group remove 2")
+    monkeypatch.setattr(LocalCluster, "wait_leaders", remove_first)
+    do(ADD)
+    assert 2 in owners() and running(2)
 
 
 def test_up_advises_no_replacement_without_a_majority():
