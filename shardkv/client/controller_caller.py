@@ -47,6 +47,8 @@ ALL_S = 1.0
 """How long `ask_all` waits for a controller that neither answers nor refuses the connection. It may be the only new one."""
 AGAIN_S = 0.2
 """When such a controller is asked again: the request may be lost. The pause doubles."""
+LEADER_S = 0.05
+"""How much of `ALL_S` a `poll` waits for the leader alone. Over slower links it always asks all."""
 ONLY_OLD = "only those from before the last `shardkv ctrl rebuild` have a leader"
 
 AgeOf = Callable[[list[Any]], tuple[int, int]]
@@ -164,17 +166,19 @@ class ControllerCaller(GroupCaller):
 
     async def poll(self, method: int, args: list[Any], age_of: AgeOf) -> list[Any] | None:
         """As `ask_all`, for one task that repeats a question. Only the leader is asked while nothing changes."""
-        began = trio.current_time()
+        until = trio.current_time() + ALL_S
         if self._confirms(self._confirmed, self.addresses):
-            with trio.move_on_after(AGAIN_S), suppress(CallFailed, CodecError):
+            with trio.move_on_after(LEADER_S), suppress(CallFailed, CodecError):
                 body = await self.rpc.call(self.likely_leader, method, args, gid=0, timeout_s=ALL_S)
                 if reply_array(body) == self._confirmed:
                     self._told_at = trio.current_time()
                     return self._confirmed
         self._confirmed = None
         self._unconfirmed.unpark_all()
-        reply = await self.ask_all(method, args, age_of, ALL_S - min(AGAIN_S, trio.current_time() - began))
-        self._confirmed = reply if self._confirms(reply, self.addresses) else None
+        began = trio.current_time()
+        reply = await self.ask_all(method, args, age_of, max(until - began, ALL_S - LEADER_S))
+        is_fast = trio.current_time() - began < LEADER_S
+        self._confirmed = reply if is_fast and self._confirms(reply, self.addresses) else None
         return reply
 
     def _confirms(self, reply: list[Any] | None, addresses: Sequence[str]) -> bool:

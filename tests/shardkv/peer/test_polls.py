@@ -32,13 +32,13 @@ class Peer:
 
     def __init__(self):
         self.replies = {"a:1": leader(), "b:1": FOLLOWER, "c:1": FOLLOWER}
-        self.members, self.asked, self.tokens = ALL, [], []
+        self.members, self.asked, self.tokens, self.delays = ALL, [], [], {}
         self.caller = ControllerCaller(self, ALL, rng=Random(1))
         self.standing = Standing(self.caller, 1, {}, OwnPast, None)
 
     async def call(self, address, method, args, **_):
         self.asked.append(address)
-        await trio.sleep(0.001)
+        await trio.sleep(self.delays.get(address, 0.001))
         if address not in self.replies:
             raise CallFailed("refused", sent=False)
         if method == Method.PEER_INFO:
@@ -85,6 +85,19 @@ async def test_a_silent_leader_delays_new_tokens_no_longer_than_asking_all_does(
     with trio.fail_after(ALL_S + 0.01):
         await idle.poll()
     assert idle.tokens[-1] == ["new"]
+
+
+async def test_a_slow_new_controller_is_heard_at_once_after_a_slow_leader(idle):
+    idle.replies["c:1"], idle.delays = leader(epoch=1, retired=True), {"a:1": 0.25, "c:1": 0.9}
+    with pytest.raises(Retired):
+        await idle.poll()
+
+
+async def test_on_slow_links_a_poll_takes_one_round_trip(idle):
+    idle.delays = dict.fromkeys(ALL, 0.3)
+    await idle.poll()
+    with trio.fail_after(0.31):
+        await idle.poll()
 
 
 async def test_addresses_are_asked_for_as_soon_as_they_change(idle, nursery):
