@@ -79,6 +79,17 @@ def set_running(loop: asyncio.AbstractEventLoop | None) -> None:
 
 
 @contextmanager
+def no_running_loop() -> Iterator[None]:
+    """Code in the block finds no loop, as in another thread."""
+    loop = asyncio._get_running_loop()
+    set_running(None)
+    try:
+        yield
+    finally:
+        set_running(loop)
+
+
+@contextmanager
 def as_current(task: asyncio.Task[Any]) -> Iterator[None]:
     """In the block, `asyncio.current_task` returns this task."""
     asyncio._enter_task(task.get_loop(), task)
@@ -108,7 +119,7 @@ def check() -> None:
     try:
         for owner, names in (
             (BaseSelectorEventLoop, "_make_self_pipe _write_to_self _check_closed _run_once"),
-            (asyncio, "_set_running_loop _enter_task _leave_task"),
+            (asyncio, "_get_running_loop _set_running_loop _enter_task _leave_task"),
             (asyncio.Task, "_log_traceback"),
         ):
             for name in names.split():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import traceback
+import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -20,7 +21,7 @@ from outcome import acapture
 
 from shardkv.tools.simnet.asyncio import internals
 from shardkv.tools.simnet.asyncio.selector import Selector
-from shardkv.tools.simnet.asyncio.standins import OWN_LOOP, seeded_hash
+from shardkv.tools.simnet.asyncio.standins import OWN_LOOP, loops, seeded_hash
 from shardkv.tools.simnet.asyncio.threads import Pool, settle
 from shardkv.tools.simnet.base.current import HOST, playing, refuse
 from shardkv.tools.simnet.base.own_code import own_line
@@ -82,6 +83,7 @@ class Loop(internals.SteppedLoop):
         self._executor = ThreadPoolExecutor(THREADS)
         self._ties: tuple[float, dict[float, float]] = -inf, {}
         """A moment, and for each delay the latest deadline that `call_later` has given out then."""
+        loops[self] = None
 
     # --- for programs: see `asyncio.AbstractEventLoop` ---------------------------------------------------------------
 
@@ -140,6 +142,22 @@ class Loop(internals.SteppedLoop):
             self.pools[executor] = Pool(*settings, self.start_simulated_thread, self.rng)
         self.pools[executor].submit(partial(func, *args), future := self.create_future())
         return future
+
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Wait for its jobs. It takes no new ones."""
+        self._executor.shutdown(wait=False)
+        pool, began_s = self.pools.get(self._executor), self.time()
+        while pool is not None and pool.working:
+            if timeout is not None and self.time() - began_s >= timeout:
+                warnings.warn(f"the executor still has jobs after {timeout} s", RuntimeWarning, stacklevel=2)
+                return
+            await asyncio.sleep(0.01)
+
+    async def shutdown_asyncgens(self) -> None:
+        """Close those that have begun on this loop."""
+        for error in await asyncio.gather(*(each.aclose() for each in list(self.generators)), return_exceptions=True):
+            if isinstance(error, Exception):
+                self.call_exception_handler({"message": "closing an async generator has failed", "exception": error})
 
     def start_simulated_thread(self, work: Callable[..., Any], *args: Any) -> None:
         """Start a Trio task that stands for a thread of this process. shardkv's client looks for this method."""

@@ -136,7 +136,7 @@ class Process:
     async def _shut_down(self, cancelled: list[asyncio.Task[Any]]) -> None:
         """As at the end of `asyncio.run`."""
         await asyncio.gather(*cancelled, return_exceptions=True)
-        await asyncio.gather(*(each.aclose() for each in list(self.loop.generators)), return_exceptions=True)
+        await self.loop.shutdown_asyncgens()
         while any(pool.working for pool in self.loop.pools.values()):
             await asyncio.sleep(0.01)
 

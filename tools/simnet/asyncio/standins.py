@@ -82,7 +82,9 @@ def _no_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
     for coroutine in filter(inspect.iscoroutine, args):
         coroutine.close()  # or Python would add a warning
     if (host := host_or_none()) is not None and not host.on_asyncio:
-        raise OSError(errno.EBADF, f"{what} is not simulated: {OWN_LOOP}")  # programs of 0.6.0 may catch this
+        error = OSError(errno.EBADF, f"{what} is not simulated: {OWN_LOOP}")  # programs of 0.6.0 may catch this
+        error.add_note(NEEDS_ASYNCIO)
+        raise error
     raise refuse(what, OWN_LOOP)
 
 
@@ -102,6 +104,25 @@ def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.
         real(logger, record)
 
 
+loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+"""Those of the hosts, oldest first."""
+_real_shutdown = ThreadPoolExecutor.shutdown
+
+
+def _shutdown(executor: ThreadPoolExecutor, wait: bool = True, *, cancel_futures: bool = False) -> None:
+    """Its jobs are in a `Pool` of the caller's host. The test reaches those of all hosts."""
+    __tracebackhide__ = True
+    _real_shutdown(executor, wait, cancel_futures=cancel_futures)
+    for loop in [] if playing.dying else list(loops):
+        host, pool = loop.host, loop.pools.get(executor)
+        if pool is not None and host.loop is loop and host_or_none() in (host, host.simulation.here):
+            if cancel_futures:
+                pool.cancel_queued()
+            if wait:
+                pool.join(host)
+
+
+replaces(ThreadPoolExecutor, "shutdown", _shutdown)
 stands_for(asyncio.run)(partial(_no_other_loop, "asyncio.run()"))
 replaces(
     asyncio.Runner,

@@ -78,6 +78,13 @@ class Pace:
         """This function runs in a thread now."""
         self._thread_function = _name(function)
 
+    def wait_until(self, end_s: float) -> None:
+        """The running code blocks until then: its thread, or else the whole host."""
+        if self.in_thread:
+            self.asleep_s = max(self.asleep_s, end_s - self._clock.now)
+        else:
+            self.busy_until_s = max(self.busy_until_s, end_s)
+
     def _spend(self, seconds: float) -> None:
         self.busy_until_s = max(self._clock.now, self.busy_until_s) + seconds
 
