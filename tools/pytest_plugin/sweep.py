@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -133,11 +134,17 @@ def _of_check_crashes() -> str:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
-    """A test with the marker must not pass if its hosts are in a world that nobody sweeps."""
+    """A test with the marker must not pass if its hosts are in a world that nobody sweeps.
+
+    The marker of a class or module may be meant for its other tests, so that is only a warning."""
     before = getattr(_playing(), "unswept", 0)
     yield
     if getattr(_playing(), "unswept", 0) != before and item.get_closest_marker("sim_sweep") and not uses(item, "world"):
         state_of(item).verdict = Verdict(problem=OWN_WORLD)
+        if all(mark.name != "sim_sweep" for mark in item.own_markers):
+            with suppress(UserWarning):  # if warnings are errors, the problem stays
+                item.warn(UserWarning(OWN_WORLD))
+                state_of(item).verdict = Verdict("no point was tried; not tried: crashes in the test's own `World()`")
 
 
 @pytest.hookimpl(hookwrapper=True)

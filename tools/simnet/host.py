@@ -66,6 +66,9 @@ class Host:
         self._new_process: type[Process] | None = None
         self._process: Process | None = None
         """On an asyncio host that runs: what runs its programs."""
+        self._has_run = False
+        self._recovers = False
+        """The test has cut its power after a program had run. What runs now may be a recovery, which needs no sync."""
         self._life = 0
         """How often it has started."""
         self._nursery: trio.Nursery | None = None
@@ -121,6 +124,7 @@ class Host:
         return program if self._process is None else partial(self._process.run_or_fail, program)
 
     def _watch(self, program: partial[Any]) -> None:
+        self._has_run = True
         if self._files.disk is not None:
             self._system.doubts.modules.watch(program)
 
@@ -167,7 +171,8 @@ class Host:
             await trio.sleep_forever()
         assert result is not None
         value = result.unwrap()
-        if self._moments.changes > changes and self._system.pace.syncs == syncs and HOST.get(None) is not self._system:
+        is_unsynced = self._moments.changes > changes and self._system.pace.syncs == syncs
+        if is_unsynced and not self._recovers and HOST.get(None) is not self._system:
             self._moments.returns_without_a_sync()
         return value
 
@@ -217,6 +222,7 @@ class Host:
         __tracebackhide__ = True
         if self.up:
             self._check_it_can_end()
+            self._recovers |= self._has_run and not self._moments.where
             self._moments.before_a_crash()
             self._becomes("off", f"crashes{self._moments.where}")
             claims = self._end()

@@ -5,18 +5,23 @@ from __future__ import annotations
 import inspect
 import os
 import shutil
+import sys
 import warnings
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import trio
 
-from shardkv.tools.simnet.base.current import HostCrashed, NotSimulated, playing
+from shardkv.tools.simnet.asyncio.standins import NEEDS_ASYNCIO
+from shardkv.tools.simnet.base.current import HostCrashed, NotSimulated, for_real, playing
 from shardkv.tools.simnet.base.module_state import ModuleState
+from shardkv.tools.simnet.base.own_code import is_tool
+from shardkv.tools.simnet.files.host_files import HostFiles, answers_for
+from shardkv.tools.simnet.files.looks import Looks
 from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.sweeps.play import Play
 from shardkv.tools.simnet.sweeps.sweep import Ending, Sweep, is_timeout
@@ -26,8 +31,12 @@ SHOWN = 3
 """How many causes of failures are explained."""
 NO_CHANGE = (
     "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
-    "Give it relative paths, or build them from Path.cwd() when it runs."
+    "Give it relative paths, or pass the folder of its files as `folder=`."
 )
+USE_FOLDER = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
+BEGAN_EMPTY = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
+MOST_WORK = 5000
+"""If watching the variables of modules takes more objects than this, only the run without a cut does it."""
 NOT_STRICT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
 FROM_MEMORY = (
     "Let it read from the disk each time, with relative paths, and not from a cache or an object made earlier."
@@ -50,10 +59,10 @@ def check_in_process(
     functions = ModuleState()
     functions.watch(partial(_call, action, check, setup))
     test.caches = functions.caches
-    sweep.run(test.run)
+    sweep = test.swept(sweep)
     if test.doubt and not sweep.failures and not sweep.problem:
         if strict:
-            raise NotSimulated(f"check_crashes: {test.doubt}. {FROM_MEMORY} {NOT_STRICT}")
+            raise NotSimulated(f"check_crashes: {test.doubt}. {FROM_MEMORY} {NOT_STRICT} {USE_FOLDER}")
         warnings.warn(f"check_crashes: {test.doubt}", stacklevel=3)
     playing.summaries.append((sweep.summary(), sweep.is_whole and not sweep.failures))
     if sweep.problem:
@@ -80,22 +89,49 @@ class _Test:
     error: BaseException | None = None
     """What the check of the latest run has raised."""
     caches: list[Any] = field(default_factory=list)
-    first_looks: Counter[str] = field(default_factory=Counter)
+    first_looks: Looks = field(default_factory=Looks)
     """What the check has looked at in the run without a cut."""
     has_looked: bool = False
+    has_opened: bool = False
     cached: str = ""
+    touches: bool = False
+    """Before the check, all files get a later time. Then a cache that compares times reads them again."""
+    began_empty: bool = False
+    is_large: bool = False
 
     @property
     def doubt(self) -> str:
         """Why the check may pass whatever is on the disk."""
         if not self.has_looked:
             return "the check never looked at a file in its current folder"
+        if not self.has_opened and (cache := self.first_looks.cache()):
+            return cache
         return self.cached and f"the check read {self.cached!r} in its first run, and less often in an equal later one"
 
     def _clear_caches(self) -> None:
         """As in a new process."""
         for function in self.caches:
             function.cache_clear()
+
+    def swept(self, sweep: Sweep) -> Sweep:
+        """Run the sweep. If it has passed because of the files' times, another one replaces it."""
+        __tracebackhide__ = True
+        sweep.run(self.run)
+        if not sweep.failures and not sweep.problem and self.first_looks.unread() and self._reads_newer_files():
+            self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
+            sweep.run(self.run)
+        sweep.remarks += ["the folder began empty"] * self.began_empty
+        sweep.remarks += ["the check opened no file"] * bool(self.first_looks.unread() and not self.has_opened)
+        return sweep
+
+    def _reads_newer_files(self) -> bool:
+        probe = replace(self, touches=True)
+        try:
+            probe.run(Play(()))
+        except BaseException as error:  # tidy: a check of the times themselves fails here
+            if not is_failure(error):
+                raise
+        return len(probe.first_looks.opened) > len(self.first_looks.opened)
 
     def run(self, play: Play) -> Ending:
         __tracebackhide__ = True
@@ -113,8 +149,13 @@ class _Test:
                 if error._is_about_memory:
                     error.add_note("To tell the check what was acknowledged, use a list that is local to the test.")
                 error.add_note(NOT_STRICT)
-            elif not error._recommends_powercut:
-                error.add_note("`shardkv powercut` tests a real process, which may have threads and child processes.")
+            error.add_note(USE_FOLDER)
+            raise
+        except Exception as error:
+            if NEEDS_ASYNCIO in (notes := getattr(error, "__notes__", [])):
+                notes[notes.index(NEEDS_ASYNCIO)] = f"asyncio needs `folder=`: {USE_FOLDER}"
+            elif self.began_empty or isinstance(error, FileNotFoundError):
+                error.add_note(BEGAN_EMPTY)
             raise
         finally:
             world.close()
@@ -132,11 +173,13 @@ class _Test:
 
         assert host._files.disk is not None
         play.paused = play.owns_last_cut = True
+        modules = host._system.doubts.modules
+        modules.is_on = not self.is_large
         if self.setup is not None:
             await host.run(_call, self.setup)
             host._files.disk.sync_all()
             host._files.disk.log = None
-        play.paused = False
+        play.paused, self.began_empty = False, not any(host.folder.iterdir())
         with suppress(HostCrashed):
             await host.run(act, self.action)
         play.paused = True
@@ -147,13 +190,19 @@ class _Test:
             host.crash()
             host.start()
             await host._world._clock.rest()
+        self.is_large |= modules.work > MOST_WORK
+        modules.is_on = False  # no crash follows the check
+        if self.touches:
+            _touch(host.folder)
         await self._check(host, play)
 
     async def _check(self, host: Host, play: Play) -> None:
         __tracebackhide__ = True
         arguments = [self.returned] * takes_returned(self.check)
-        result, looks = None, Counter[str]()
+        result, looks = None, Looks()
         play.relative_paths.looks = looks
+        if not play.cuts:
+            self.first_looks = looks
         self._clear_caches()
         try:
             if (result := await host.run(_call, self.check, *arguments)) is False:
@@ -169,12 +218,31 @@ class _Test:
             host._files.handles.close_databases()
         if not isinstance(result, bool | None):
             raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
-        self.has_looked |= bool(looks)
-        del looks[""]  # an import may look at the folder itself
-        if not play.cuts:
-            self.first_looks = looks
-        elif self.returned and not any(crash.result for crash in play.crashes):
-            self.cached = next(iter(self.first_looks - looks), self.cached)
+        self.has_looked |= bool(looks.counts)
+        self.has_opened |= bool(looks.opened)
+        del looks.counts[""]  # an import may look at the folder itself
+        first_counts, has_lost = self.first_looks.counts, any(crash.result for crash in play.crashes)
+        if self.returned and not has_lost and looks.counts.total() < first_counts.total():  # the names may differ
+            self.cached = next(iter(first_counts - looks.counts))
+
+
+def _getpid(host: HostFiles, real: Callable[[], int]) -> int:
+    """A check may compare it with a pid file."""
+    if (play := host.disks.sweep) is not None and play.relative_paths.looks is not None:
+        caller = sys._getframe(2)
+        if not is_tool(caller.f_globals.get("__name__") or "", caller.f_code.co_filename):
+            play.gaps.add("a new process id after the crash (use `folder=`)")
+    return real()
+
+
+answers_for(os.getpid, _getpid)
+
+
+def _touch(folder: Path) -> None:
+    with for_real():
+        for path in folder.rglob("*"):
+            found = path.lstat()
+            os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns + 10**9), follow_symlinks=False)
 
 
 async def _call(function: Callable[..., Any], *args: Any) -> Any:

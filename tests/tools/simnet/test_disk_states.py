@@ -75,7 +75,10 @@ def test_a_sample_begins_with_all_lost_all_kept_and_single_names() -> None:
         check=lambda returned: found.extend([frozenset(map(str, Path().iterdir()))] * returned),
         runs=1 + 2 + 4 + 8 + 12 + 12,
     )
-    assert summary == "6 of 6 points of program, a sample of 39 disk states; for more, set `runs=` above 39"
+    assert (
+        summary
+        == "6 of 6 points of program, a sample of 39 disk states; for more, set `runs=` above 39; the folder began empty"
+    )
     _, lost, kept, *singles = found
     assert (lost, kept) == (set(), names)
     assert set(singles) == {one for name in names for one in (frozenset(name), names - {name})}

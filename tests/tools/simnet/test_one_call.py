@@ -173,7 +173,7 @@ def test_what_cannot_be_swept_is_refused_with_advice_that_works(tmp_path) -> Non
 
     assert "relative paths" in failure_of(lambda: (tmp_path / "note").write_text("new"))
     for action in (raw, lambda: threading.Thread().start()):
-        with pytest.raises(NotSimulated, match="shardkv powercut"):
+        with pytest.raises(NotSimulated, match="folder="):
             sweep_of(action)
     with pytest.raises(NotSimulated, match="strict=False"):
         sweep_of(logs_outside)
@@ -214,7 +214,7 @@ def test_each_statement_that_commits_is_a_point(send, counts) -> None:
         check=lambda: using(lambda db: found.update(*db.execute("SELECT count(*) FROM t"))),
     )
     assert found == counts
-    assert summary.endswith("disk states; not tried: points inside SQLite (`shardkv powercut` tries them)")
+    assert re.search("disk states; not tried: points inside SQLite, and the loss of its commits .*folder=", summary)
 
 
 WITH_HYPOTHESIS = """

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import importlib.util
 import io
-import logging
+import logging.handlers
 import mmap
 import os
 import shutil
 import sqlite3
+import sys
 import threading
 from contextlib import closing
 from pathlib import Path
@@ -16,7 +18,7 @@ import lmdb
 import pytest
 import trio
 
-from shardkv.testing import NotSimulated
+from shardkv.testing import NotSimulated, check_crashes
 from tests.support.hosts import after_crash, play, restarted, stories, sync_folder
 
 
@@ -286,3 +288,45 @@ def test_the_test_may_remove_the_folder_of_a_host(again, how) -> None:
 
     play(main)
     assert seen == [[], [], ["data"]]
+
+
+@pytest.mark.parametrize("how", ["kill", "crash"])
+@pytest.mark.parametrize("locking", ["NORMAL", "EXCLUSIVE"])
+def test_the_end_of_a_program_does_not_checkpoint_sqlite(locking, how) -> None:
+    found = []
+
+    async def program():
+        found.append([path.name for path in sorted(Path().iterdir()) if b"green tea" in path.read_bytes()])
+        with closing(sqlite3.connect("a")) as db:
+            db.executescript(f"ATTACH 'b' AS b; PRAGMA locking_mode = {locking}; PRAGMA journal_mode = WAL")
+            if found[-1]:
+                found.append(db.execute("SELECT * FROM t, u").fetchall())
+                return
+            db.executescript("CREATE TABLE t AS SELECT 'green tea'; CREATE TABLE b.u AS SELECT 'green tea'")
+            await trio.sleep_forever()
+
+    restarted(program, how=how)
+    assert found == [[], ["a-wal", "b-wal"], [("green tea", "green tea")]]
+
+
+def test_a_crash_during_a_rotation_removes_the_handler() -> None:
+    logger = logging.Logger("of a program")
+
+    def program():
+        logger.addHandler(handler := logging.handlers.RotatingFileHandler("log", backupCount=1))
+        handler.doRollover()
+
+    check_crashes(program, check=lambda: len(list(Path().iterdir())) < 3)
+    assert logger.handlers == []
+
+
+def test_bytecode_of_a_late_import_is_no_write_of_the_program(tmp_path, monkeypatch) -> None:
+    async def program():
+        spec = importlib.util.spec_from_file_location("late", tmp_path / "late.py")
+        spec.loader.exec_module(importlib.util.module_from_spec(spec))
+
+    (tmp_path / "late.py").touch()
+    monkeypatch.setattr(sys, "pycache_prefix", str(tmp_path / "cache"))
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    restarted(program, strict=True)
+    assert list((tmp_path / "cache").rglob("late.*.pyc"))

@@ -103,6 +103,25 @@ def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> Non
     assert swept(test, True).summary() == "3 of 3 points of a, all 5 disk states"
 
 
+@pytest.mark.parametrize(
+    ("steps", "fails"),
+    [("save crash", False), ("save kill crash", False), ("save kill", True), ("crash", True), ("unsynced crash", True)],
+)
+def test_only_a_recovery_after_the_tests_own_power_cut_needs_no_sync(steps, fails) -> None:
+    async def test(world):
+        host, saves = world.host("a"), {"save": save_synced, "unsynced": Path("note").touch}
+        with suppress(HostCrashed):
+            for step in steps.split():
+                await host.run(saves[step]) if step in saves else getattr(host, step)()
+            host.start()
+            await host.run(os.mkdir, "index")
+            assert (host.folder / "index").exists() and (steps == "crash" or (host.folder / "note").exists())
+
+    sweep = swept(test)
+    assert bool(sweep.failures) == fails
+    assert fails or "not tried: whether the last changes of a are durable" in sweep.summary()
+
+
 @pytest.mark.parametrize("folders", ["source", ".", "source .", ". source"])
 def test_a_rename_with_a_sync_of_only_its_source_folder_is_named(folders) -> None:
     def move():
@@ -127,14 +146,16 @@ def save_synced():
 
 
 @pytest.mark.parametrize("load", [Path.exists, Path.read_text, lambda _: list(Path().glob("*")), sqlite3.connect])
-def test_a_check_in_the_wrong_folder_fails_with_advice_that_works(load, tmp_path, monkeypatch) -> None:
+def test_a_check_in_the_wrong_folder_is_named_with_advice_that_works(load, tmp_path, monkeypatch) -> None:
     async def test(world, advised):
         await once(world, save_synced)
         with chdir(world.net.hosts["a"].folder if advised else "."), suppress(OSError, AttributeError):
             load(Path("note")).close()
 
     monkeypatch.chdir(tmp_path)
-    assert "with contextlib.chdir(host.folder)" in swept(test, False).first.error
+    with pytest.warns(UserWarning, match=r"with contextlib.chdir\(host.folder\)"):
+        summary = swept(test, False).summary()
+    assert re.fullmatch("3 of 3 points of a, 4 disk states; not tried: .* of its own current folder", summary)
     assert swept(test, True).summary() == "3 of 3 points of a, all 4 disk states"
 
 
@@ -377,7 +398,9 @@ async def test_two_markers(world):
         await world.host("a").run(os.sync)
         await world.host("b").run(os.sync)
 
-def test_own_world():
+@pytest.mark.filterwarnings("default")
+@pytest.mark.parametrize("marker", ["inherited", pytest.param("own", marks=pytest.mark.sim_sweep)])
+def test_own_world(marker):
     world = World()
     world.run(world.host("a").run, write)
 
@@ -391,7 +414,7 @@ THREADS = "\ndef executor():\n    import concurrent.futures\n    return concurre
 def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     said = suite(tmp_path, SUITE, "-n", "1", "--shrink")
-    assert "6 failed, 3 passed, 1 skipped, 1 xfailed in" in said, said
+    assert "6 failed, 4 passed, 1 skipped, 1 xfailed, 1 warning in" in said, said
     for line in (
         "test_passes[any]: 4 of 4 points of a, all 12 disk states\n",
         "test_fails: 4 of 4 points of a, all 12 disk states; the test fails at 3 points\n",
@@ -404,6 +427,7 @@ def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
         "The run for point 1 differs from the first one before that point.",
         'The marker is sim_sweep("host"',
         "sim_sweep needs the fixture `world`",
+        "test_own_world[inherited]: no point was tried; not tried: crashes in the test's own `World()`",
         "it cannot crash a `World()` that the test makes itself",
     ):
         assert line in said, said

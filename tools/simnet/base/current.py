@@ -65,7 +65,6 @@ class NotSimulated(RuntimeError):
     """In a world that is not strict, it would be only a warning."""
     _is_about_memory = False
     """The doubt is about what a program keeps in its modules."""
-    _recommends_powercut = False
 
 
 class HostCrashed(Exception):

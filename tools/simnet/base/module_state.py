@@ -12,7 +12,7 @@ import gc
 import os
 import sys
 from array import array
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import _lru_cache_wrapper, cache, partial
@@ -28,6 +28,8 @@ MOST_PASSED = 20_000
 """How many objects are looked at for the functions that they hold."""
 MOST_COMPARED = 100_000
 """How many objects make a fingerprint. Of the containers beyond that, only the lengths count."""
+SHARED_FROM = 200
+"""The objects of a larger fingerprint count only for the first variable that reaches them. In an ORM, all variables do."""
 ATOMS = frozenset({int, float, complex, bool, str, bytes, type(None)})
 CONTAINERS = (list, tuple, set, frozenset, deque)
 HOLDERS = ("types", "collections", "queue", "argparse", "weakref", "_thread")
@@ -40,6 +42,12 @@ class _Variable(NamedTuple):
     space: Mapping[str, Any]
     name: str
     first: int
+    search: int
+    """The number of the search that has found it."""
+
+
+_Shared = dict[int, tuple[int, Any]]
+"""By the id of an object: a number, and the object."""
 
 
 class _Names(NamedTuple):
@@ -85,9 +93,16 @@ class ModuleState:
         self._packages: set[str] = set()
         """Those of the programs. They count as the user's own, even if they are installed."""
         self._variables: dict[str, _Variable] = {}
+        self._may_appear: dict[frozenset[str], dict[str, tuple[Mapping[str, Any], set[str]]]] = {}
+        """For the attributes that some code assigns: each module and class, with the names that it had then."""
         self._told: set[str] = set()
         self.caches: list[Any] = []
         """The functions with `functools.cache` that the programs may call."""
+        self.is_on = True
+        self.work = 0
+        """How many objects it has looked at."""
+        self._searches = 0
+        self._shared: _Shared = {}
         self.restart()
 
     def restart(self) -> None:
@@ -104,11 +119,16 @@ class ModuleState:
 
     def outlived(self) -> list[str]:
         """The variables that have changed since a program started. Each is named once."""
-        changed = [
+        shared: defaultdict[int, _Shared] = defaultdict(dict)
+        changed = {
             label
-            for label, (space, name, first) in self._variables.items()
-            if label not in self._told and self._fingerprint(space.get(name)) != first
-        ]
+            for label, (space, name, first, search) in self._variables.items()
+            if self._fingerprint(space.get(name), shared[search]) != first
+        }
+        for assigned, spaces in self._may_appear.items():
+            for owner, (space, old) in spaces.items():
+                changed.update(f"{owner}.{name}" for name in (space.keys() - old) & assigned if space[name] is not None)
+        changed -= self._told
         self._told.update(changed)
         return sorted(changed)
 
@@ -122,6 +142,9 @@ class ModuleState:
 
     def watch(self, program: partial[Any]) -> None:
         """This program is about to start."""
+        if not self.is_on:
+            return
+        self._searches += 1
         handlers = [each for each in (*program.args, *program.keywords.values()) if callable(each)]
         for each in handlers or [program.func]:  # a function that is given others is a library's `serve`
             if type(each) in (FunctionType, MethodType):
@@ -136,6 +159,12 @@ class ModuleState:
                     waiting.append(found)
             if not waiting:
                 waiting.extend(self._new_variables(program))
+        assigned = frozenset(name for name in self._assigned & self._attributes if not name.startswith("__"))
+        spaces = self._may_appear.setdefault(assigned, {})
+        for owner in self._with_attributes - spaces.keys():
+            spaces[owner] = self._spaces[owner], set(self._spaces[owner])
+        self.work += len(held)
+        self._shared = {}
 
     def _inside(self, thing: Any) -> Iterable[Any]:
         kind = type(thing)
@@ -187,8 +216,8 @@ class ModuleState:
         given = [getattr(each, "__self__", each) for each in (program.func, *program.args)]
         objects = {id(each) for each in given if type(each) not in ATOMS and type(each) not in (list, dict, set)}
         for owner, space in list(self._spaces.items()):
-            names = self._globals.get(owner, set()) | (self._attributes if owner in self._with_attributes else set())
-            names = (names & space.keys()) | (names & self._assigned)
+            names = {name for name in self._globals.get(owner, ()) if name in space or name in self._assigned}
+            names |= self._attributes.intersection(space) if owner in self._with_attributes else set()
             for name in sorted(names | {name for name, value in space.items() if id(value) in objects}):
                 label = f"{owner}.{name}"
                 if name.startswith("__"):
@@ -202,23 +231,33 @@ class ModuleState:
 
     def _add(self, label: str, space: Mapping[str, Any], name: str) -> None:
         if label not in self._variables:
-            self._variables[label] = _Variable(space, name, self._fingerprint(space.get(name)))
+            first = self._fingerprint(space.get(name), self._shared)
+            self._variables[label] = _Variable(space, name, first, self._searches)
 
     # --- fingerprints ----------------------------------------------------------------------------------------------------
 
-    def _fingerprint(self, value: Any) -> int:
+    def _fingerprint(self, value: Any, shared: _Shared) -> int:
         marks: list[Any] = []
         seen: dict[int, Any] = {}
+        compared: _Shared = {}
         waiting = deque([value])
         while waiting:
             thing = waiting.popleft()
             if type(thing) in ATOMS:
                 marks.append(repr(thing) if type(thing) in (float, complex) else thing)
+            elif id(thing) in shared:
+                marks.append((shared[id(thing)][0],))
             elif id(thing) not in seen:
                 seen[id(thing)] = thing
                 mark, parts = self._parts(thing)
                 marks.append(mark)
-                waiting.extend(islice(parts, max(MOST_COMPARED - len(marks) - len(waiting), 0)))
+                before = len(waiting)
+                waiting.extend(islice(parts, max(MOST_COMPARED - len(marks) - before, 0)))
+                if len(waiting) > before:
+                    compared[id(thing)] = len(shared) + len(compared), thing
+        if len(marks) > SHARED_FROM:
+            shared.update(compared)
+        self.work += len(marks)
         return hash(tuple(marks))
 
     def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:

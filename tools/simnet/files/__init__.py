@@ -10,4 +10,5 @@ databases     the files of SQLite and LMDB
 statements    crashes between their transactions
 handles       what is closed when a program ends; `leftovers` and `log_handlers` find more of it
 wrong_folder  checks that look in the wrong place
+looks         checks that a cache answers
 """

@@ -10,11 +10,12 @@ import gc
 import importlib
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from pathlib import Path
 from typing import Any
 
-from shardkv.tools.simnet.base.current import playing, this_host
+from shardkv.tools.simnet.base.current import for_real, playing, this_host
 from shardkv.tools.simnet.base.redirects import with_metaclass
 from shardkv.tools.simnet.files.host_files import HostFiles, answers_for, files_or_none
 from shardkv.tools.simnet.files.moments import Moments
@@ -117,9 +118,14 @@ def _drop_connection(connection: Any) -> None:
             with suppress(sqlite3.Error):
                 sqlite3.Cursor.close(holder)
     playing.dying = dying
-    _last_look(connection._simulated_host, connection)
-    with suppress(sqlite3.Error):
-        sqlite3.Connection.close(connection)
+    _last_look(host := connection._simulated_host, connection)
+    with suppress(sqlite3.Error), for_real(), ExitStack() as back, ExitStack() as close:
+        close.callback(sqlite3.Connection.close, connection)
+        # Closing would checkpoint and remove the -wal file, which no crash does. SQLite leaves a moved database alone.
+        for number, _, file in pragma(connection, "database_list"):
+            if file and _is_inside(host, file) and Path(f"{file}-wal").exists():
+                with suppress(OSError):
+                    back.callback(Path(file).rename(f"{host.disks.folder}/.database {number}").rename, file)
 
 
 class _Watched:

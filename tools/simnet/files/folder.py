@@ -248,13 +248,11 @@ class Folder:
             unknown = next(self._unknown(dict(self._names.walk())), None)
         if unknown is not None:
             instead = "write with `open`" if swept else "use host.kill(), and random faults without 'crash'"
-            error = refuse(
+            raise refuse(
                 f"a crash of {host}, whose files were changed past Python's own calls ({unknown}),",
                 f"nobody knows what io.FileIO, mmap or a library in C has synced; {instead}, or test the program with "
                 "`shardkv powercut`, which sees all writes except those through mmap",
             )
-            error._recommends_powercut = True
-            raise error
 
     def crash(self, rng: Random, loss: str = "", state: DiskState | None = None) -> list[str]:
         """Of what was not synced, all, nothing or a part is left: as `state` says, or as this one of `LOSSES`, or by chance.

@@ -99,7 +99,8 @@ def _release(added: list[tuple[logging.Logger, logging.Handler]], files: list[An
     again. Others open their file anew when they need it."""
     ours = {id(file) for file in files}
     for logger, handler in added:
-        if id(getattr(handler, "stream", None)) in ours:
+        stream = getattr(handler, "stream", None)
+        if id(stream) in ours or (stream is None and isinstance(handler, logging.FileHandler)):  # as in a rotation
             logger.removeHandler(handler)
     added.clear()
     for reference in list(logging._handlerList):  # type: ignore[attr-defined]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import warnings
-from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,6 +14,7 @@ from shardkv.tools.simnet.base.doubts import Doubt
 from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.files.folder import Folder
 from shardkv.tools.simnet.files.handles import Handles
+from shardkv.tools.simnet.files.looks import Looks
 from shardkv.tools.simnet.files.moments import Moments
 
 
@@ -26,8 +26,8 @@ class RelativePaths:
         """The top-level names in hosts' folders at or below which programs have changed something, each with its host."""
         self.of_the_test: set[str] = set()
         """The whole paths of the real files that the test has written."""
-        self.looks: Counter[str] | None = None
-        """If set, it counts how often programs look at each path in their folders."""
+        self.looks: Looks | None = None
+        """If set, it notes what programs look at in their folders."""
 
     def changed(self, host: HostFiles, *paths: str) -> None:
         """A program changes these paths in its folder."""

@@ -70,7 +70,8 @@ def _outside(host: HostFiles, place: Place) -> str | None:
     if host.disk is None or place.folder is host.disk:
         return None
     path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
-    if any(f"{path}/".startswith(f"{scratch}/") for scratch in host.handles.scratch):
+    bytecode = [_whole(f"{sys.pycache_prefix}/.", None)] if sys.pycache_prefix else []
+    if any(f"{path}/".startswith(f"{scratch}/") for scratch in (*host.handles.scratch, *filter(None, bytecode))):
         return None
     is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM))
     return path if is_data and not path.endswith(DELETED) and "/__pycache__" not in path else None

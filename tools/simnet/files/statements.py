@@ -13,12 +13,16 @@ from functools import wraps
 from typing import Any
 
 from shardkv.tools.simnet.base.current import for_real, playing, refuse
+from shardkv.tools.simnet.base.doubts import Doubt
 from shardkv.tools.simnet.base.redirects import set_in_class
 from shardkv.tools.simnet.files.databases import lmdb, pragma, real_execute, sqlite3
 from shardkv.tools.simnet.files.host_files import HostFiles, files_or_none
 from shardkv.tools.simnet.files.moments import Moments
+from shardkv.tools.simnet.files.places import place_of
 
 MAY_COMMIT = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
+WRITES = re.compile(r"\b(INSERT|UPDATE|DELETE|CREATE|DROP|ALTER|REPLACE\s+INTO)\b", re.IGNORECASE)
+NO_KEYWORDS = re.compile(r"""(['"`]).*?\1|\[.*?\]|--[^\n]*|/\*.*?\*/|[:@$]\w+""", re.DOTALL)
 EXECUTES = ("execute", "executemany", "executescript")
 Method = Callable[..., Any]
 
@@ -131,6 +135,32 @@ def _real_time() -> float:
         return time.monotonic()
 
 
+def _uses_foreign(host: HostFiles, database: str, written: str = "") -> None:
+    """A program uses a database that no crash closes. `check_crashes` does not let it write to that file."""
+    __tracebackhide__ = True
+    host.moments.no_point(f"calls of {database} on a database that the program did not open itself")
+    if written and (play := host.disks.sweep) and play.owns_last_cut:
+        text = f"{host.name} writes to the database {written}, which was opened before the call and outlives each crash"
+        host.warn([Doubt(f"{text}: open it in `setup`, and again in `check`")])
+
+
+def _note_connection(host: HostFiles, owner: Any, sql: object = "", *args: object) -> None:
+    __tracebackhide__ = True
+    connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
+    if getattr(connection, "_simulated_host", None) is not host:
+        writes = isinstance(sql, str) and WRITES.search(NO_KEYWORDS.sub(" ", sql))
+        file = pragma(connection, "database_list")[0][2] if writes else ""
+        _uses_foreign(host, "SQLite", file if place_of(host, file).folder is None else "")
+
+
+def _begin(environment: Any, db: Any = None, parent: Any = None, write: bool = False, *args: Any, **more: Any) -> Any:
+    __tracebackhide__ = True
+    host = files_or_none() if write and not playing.dying else None
+    if host is not None and host.moments.swept and environment not in host.handles.databases:
+        _uses_foreign(host, "LMDB", environment.path())
+    return _real_begin(environment, db, parent, write, *args, **more)
+
+
 def _stand_in(database: str, cls: type, name: str) -> Method:
     real, call = vars(cls)[name], "commit" if name == "__exit__" else name
     in_parts: dict[str, Method] = {"executemany": _by_row, "executescript": _by_statement}
@@ -162,13 +192,17 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
         __tracebackhide__ = True
         if host.disk is None or not (moments := host.moments).watched:
             return real(*args, **options)
+        if database == "SQLite" and moments.swept:
+            _note_connection(host, *args)
         if not host.handles.databases:
-            moments.no_point(f"calls of {database} on a database that the program did not open itself")
+            _uses_foreign(host, database)
             return real(*args, **options)
         moments.about_to(f"in {call} of {database}")
         moments.log(f"{database}: {_short(args[1]) if name in ('execute', 'executemany') and args[1:] else call}")
         if host.disk.has_databases:
-            moments.no_point(f"points inside {database} (`shardkv powercut` tries them)")
+            moments.no_point(
+                f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"
+            )
         run = in_parts.get(name, _whole) if moments.swept and not moments.callbacks else _whole
         return run(moments, real, *args, **options)
 
@@ -184,6 +218,9 @@ def _methods() -> Iterator[tuple[str, type, str]]:
 
 
 _REPLACED = [(cls, name, _stand_in(database, cls, name)) for database, cls, name in _methods()]
+if lmdb is not None:
+    _real_begin = lmdb.Environment.begin
+    _REPLACED.append((lmdb.Environment, "begin", _begin))
 
 
 @contextmanager

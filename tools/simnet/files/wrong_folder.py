@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.simnet.base.doubts import Doubt
+from shardkv.tools.simnet.disk.model import File
 from shardkv.tools.simnet.files.host_files import HostFiles, answers_for
 from shardkv.tools.simnet.files.places import place_of
 
 
-def looks_at(host: HostFiles, path: Any, folder_fd: int | None = None, *, lists: bool = False) -> None:
-    """Code on this host is about to read or list this path, or to see whether it exists."""
+def looks_at(
+    host: HostFiles, path: Any, folder_fd: int | None = None, *, lists: bool = False, asks: bool = False
+) -> None:
+    """Code on this host is about to read or list this path, or asks whether it exists."""
     __tracebackhide__ = True
     if (play := host.disks.sweep) is None:
         return
     if (looks := play.relative_paths.looks) is not None and (place := place_of(host, path, folder_fd)).folder:
-        looks[place.path] += 1
+        file = place.folder.at(place.path)
+        looks.add(place.path, opens=not (lists or asks), has_contents=isinstance(file, File) and file.size_bytes > 0)
     if host.disk is not None or folder_fd is not None:
         return
     name = ""
@@ -34,19 +38,19 @@ def looks_at(host: HostFiles, path: Any, folder_fd: int | None = None, *, lists:
         return
     if (whole := os.path.realpath(Path(name).absolute())).startswith(f"{host.disks.folder}/"):
         return
+    play.gaps.add(f"{name!r} of {owner}, where the test reads {name!r} of its own current folder")
     if name != "." and os.path.lexists(whole) and whole not in known.of_the_test:  # it may hold the expected result
-        play.gaps.add(f"{name!r} of {owner}, where the test reads {name!r} of its own current folder")
         return
     text = (
         f"the test looks for {name!r} in its own current folder, where the files of {owner} are not: "
         f"use `host.folder / {name!r}`, or put the check inside `with contextlib.chdir(host.folder):`"
     )
-    host.warn([Doubt(text)])
+    warnings.warn(text, stacklevel=2)  # also in a strict world: it is only a guess at what the test means
 
 
 def _asks(host: HostFiles, call: Callable[..., Any], path: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
-    looks_at(host, path, options.get("dir_fd"))
+    looks_at(host, path, options.get("dir_fd"), asks=True)
     return call(path, *args, **options)
 
 

@@ -133,6 +133,8 @@ class Sweep:
     """Why the sweep is worth nothing, whatever the test says."""
     first: Ending = field(default_factory=Ending)
     """How the run without a cut has ended."""
+    remarks: list[str] = field(default_factory=list)
+    """For the summary."""
     _stages: list[_Stage] = field(default_factory=list)
     _names: Sequence[str] = ()
     _gaps: set[str] = field(default_factory=set)
@@ -259,7 +261,7 @@ class Sweep:
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
             parts.append(f"it skips itself at {skipped}")
         parts += ["stopped early"] if self._stopped and any(stage.waiting for stage in self._stages) else []
-        return "; ".join([*parts, *(f"not tried: {gap}" for gap in sorted(self._gaps))])
+        return "; ".join([*parts, *self.remarks, *(f"not tried: {gap}" for gap in sorted(self._gaps))])
 
 
 def _some(count: int, thing: str) -> str:

@@ -1,0 +1,133 @@
+"""`check_crashes` without `folder=`: caches, databases and modules, which outlive its crashes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+import tempfile
+from contextlib import closing
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from shardkv.testing import NotSimulated, check_crashes
+from shardkv.tools.simnet.base.module_state import ModuleState
+
+NOTE = Path("note")
+sweep_of = partial(check_crashes, setup=lambda: NOTE.write_text("old"), check=lambda: bool(NOTE.read_text()))
+
+
+@pytest.fixture(autouse=True)
+def temporary(tmp_path, monkeypatch):
+    """Failures keep their folders."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+
+def put(text):
+    Path("new").write_text(text)
+    os.sync()
+    Path("new").replace(NOTE)
+    os.sync()
+
+
+class ByTime:
+    def save(self, write, text):
+        write(text)
+        self.text, self.time = text, NOTE.stat().st_mtime
+
+    def load(self):
+        return NOTE.read_text() if NOTE.stat().st_mtime > self.time else self.text
+
+
+class ByExistence(ByTime):
+    def load(self):
+        if NOTE.exists() and self.text is None:
+            self.text = NOTE.read_text()
+        return self.text
+
+
+def through(cache, write):
+    save = partial(cache.save, write)
+    return check_crashes(partial(save, "new"), setup=partial(save, "old"), check=lambda: cache.load() in ("old", "new"))
+
+
+@pytest.mark.slow
+def test_a_cache_that_compares_times_reads_the_disk() -> None:
+    with pytest.raises(AssertionError, match="fails after a power cut"):
+        through(ByTime(), NOTE.write_text)
+    with pytest.raises(AssertionError, match="no write was lost"):
+        through(ByTime(), lambda text: NOTE.write_text("garbage"))
+    assert through(ByTime(), put).endswith("all 11 disk states")
+
+
+def test_a_cache_that_only_asks_whether_the_file_exists_is_refused() -> None:
+    with pytest.raises(NotSimulated, match=r"never opened 'note', and .*\(load\) seems to answer from a cache"):
+        through(ByExistence(), NOTE.write_text)
+
+
+@pytest.mark.parametrize("check", [NOTE.exists, lambda: NOTE.stat().st_size == 3, lambda: NOTE.stat().st_mtime == 7])
+def test_checks_of_existence_size_and_time_are_valid(check) -> None:
+    summary = sweep_of(os.sync, setup=lambda: put("old") or os.utime(NOTE, (7, 7)), check=check)
+    assert summary.endswith("all 2 disk states; the check opened no file")
+
+
+def test_a_check_that_asks_for_its_process_id_is_told_that_it_stays() -> None:
+    assert "not tried: a new process id" in sweep_of(os.sync, check=lambda: NOTE.read_text() != str(os.getpid()))
+    assert ", all " in sweep_of(lambda: os.getpid() and os.sync())
+
+
+def test_names_may_differ_between_runs() -> None:
+    numbers = count()
+    summary = check_crashes(
+        lambda: Path(f"file {next(numbers)}").touch(), check=lambda: not any(map(Path.read_text, Path().iterdir()))
+    )
+    assert summary.endswith("all 4 disk states; the folder began empty")
+
+
+@pytest.mark.parametrize("action", [NOTE.read_text, lambda: asyncio.sleep(1), lambda: asyncio.run(asyncio.sleep(1))])
+def test_an_error_from_the_empty_folder_or_from_asyncio_advises_a_folder(action) -> None:
+    advice = "empty folder.*`folder=`" if action == NOTE.read_text else "asyncio needs `folder=`"
+    with pytest.raises((OSError, RuntimeError), match=advice):
+        sweep_of(action, setup=None)
+
+
+def test_sqlite_from_before_the_call_may_be_read_but_not_written(tmp_path) -> None:
+    def action(sql):
+        with closing(sqlite3.connect(":memory:")):
+            db.execute(sql)
+
+    with closing(sqlite3.connect(tmp_path / "db")) as db:
+        assert "did not open itself" in sweep_of(partial(action, "SELECT replace('drop', 1, 2) -- update"))
+        with pytest.raises(NotSimulated, match="db, which was opened before the call"):
+            sweep_of(write := partial(action, "create table if not exists t (a)"))
+        assert not db.execute("SELECT * FROM sqlite_master").fetchall()
+        with pytest.warns(UserWarning, match="opened before the call"):
+            assert "not tried" in sweep_of(write, strict=False)
+
+
+def test_lmdb_from_before_the_call_may_be_read_but_not_written(tmp_path) -> None:
+    with lmdb.open(str(tmp_path / "db")) as db:
+        assert ", all " in sweep_of(lambda: db.begin().abort() or os.sync())
+        with pytest.raises(NotSimulated, match="db, which was opened before the call"):
+            sweep_of(lambda: db.begin(write=True).commit() or os.sync())
+
+
+def test_objects_that_many_variables_reach_are_compared_once_and_in_one_run(monkeypatch) -> None:
+    registry, parts, visits = [[] for _ in range(3000)], ModuleState._parts, []
+    module = {"__name__": "models", "put": put} | {f"field{n}": [registry] for n in range(30)}
+    exec(f"def save(): put('new'); return {', '.join(list(module)[2:])}", module)
+    monkeypatch.setattr(ModuleState, "_parts", lambda self, thing: visits.append(id(thing)) or parts(self, thing))
+    assert ", all 11 " in sweep_of(module["save"])
+    assert visits.count(id(registry)) == 3
+    with pytest.raises(NotSimulated, match=r"keeps in models\.field0"):
+        sweep_of(lambda: module["save"]()[-1][0][-1].append(1))
+
+
+def test_an_attribute_that_a_class_did_not_have_is_named() -> None:
+    exec("class Store: pass\ndef save(): put('new'); Store.latest = 1", module := {"__name__": "models", "put": put})
+    with pytest.raises(NotSimulated, match=r"keeps in models\.Store\.latest is"):
+        sweep_of(module["save"])
