@@ -52,7 +52,7 @@ class Memory(ModuleState):
         found = []
         for variable in self.variables:
             try:
-                found.append(self._fingerprint(variable.read()))
+                found.append(self._fingerprint(variable.read(), {}))
             except RuntimeError:  # a thread is changing it
                 found.append(0)
         return found
