@@ -175,7 +175,7 @@ lint: setup
 
 types: setup
 	$(PY) -m mypy
-	$(PY) -m mypy docs/examples/client/count_runs.py docs/examples/client/notes.py
+	$(PY) -m mypy docs/examples/client/count_runs.py docs/examples/client/notes.py docs/examples/controllers/test_controllers.py
 
 smoke: setup ## Start a real cluster, use it, stop it, and verify what it left on disk
 	$(PY) -m tests.smoke

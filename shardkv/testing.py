@@ -7,6 +7,7 @@ The fixtures are there as soon as shardkv is installed, without an import:
     world              a `World`: a simulated network for any Trio program
     shardkv_sim        a `Simulation`: runs your test in a simulated world, in virtual time, from a seed
     shardkv_seed       the seed
+    shardkv_both       a `ClusterFactory`: runs your test on real and on simulated peers, each time with a `Cluster`
     shardkv_cluster    starts a cluster of real processes, a `ProcessCluster`, which ends with the test; with your own state
                        machine it is a `ProcessGroup`
 
@@ -31,8 +32,7 @@ In a simulated cluster, a `SimWorld` (the functions also work in a `World`):
     check_peers        check that the peers agree
     NetConditions, DiskConditions    how slow and unreliable the network and the disks are
 
-Both kinds of cluster have `leader`, `kill`, `crash_at`, `start`, `disk`, `snapshot` and `stored_config`
-(`docs/testing/crash-points.md`). They raise:
+Both kinds of cluster have the calls of `Cluster` (`docs/testing/controllers.md`). They raise:
 
     ClusterError       there is no such peer or point, or the cluster is not in the state that the call needs
     ProcessError       a real process did not start, or did not end
@@ -67,11 +67,13 @@ from shardkv.tools.checker.search import Model
 from shardkv.tools.checker.transactions import AppendModel
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.processes import ProcessError
+from shardkv.tools.harness.cluster import Cluster
 from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.machines.determinism import check_machine
 from shardkv.tools.machines.machine_cluster import ProcessGroup
 from shardkv.tools.machines.simple_machine import SimpleMachine
 from shardkv.tools.recorded.entry import check_crashes
+from shardkv.tools.sim.both import ClusterFactory
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.client import GroupClient
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
@@ -86,7 +88,9 @@ __all__ = [
     "AppendModel",
     "ChaosOutcome",
     "ChaosPlan",
+    "Cluster",
     "ClusterError",
+    "ClusterFactory",
     "CounterModel",
     "DiskConditions",
     "GroupClient",

@@ -17,6 +17,7 @@ from shardkv.compiled import libraries
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import PORTS_VARIABLE
+from shardkv.tools.pytest_plugin.items import half_of
 from shardkv.tools.pytest_plugin.sweep import SUMMARY
 from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
@@ -91,8 +92,8 @@ VIRTUAL = (
 )
 """Tests that wait only in virtual time, unless they are marked `process` or `system`."""
 
-SLOW_FIXTURES = {"installed", "used_disks"}
-"""Each takes about ten seconds to build, so the tests that use one are `slow`."""
+SLOW_FIXTURES = {"installed", "used_disks", "shardkv_both"}
+"""Each takes seconds to build, so the tests that use one are `slow`."""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -105,7 +106,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         fixtures = getattr(item, "fixturenames", ())
         if SLOW_FIXTURES.intersection(fixtures):
             item.add_marker(pytest.mark.slow)
-        if "used_disks" in fixtures:
+        if "used_disks" in fixtures or half_of(item).kind == "real":
             item.add_marker(pytest.mark.process)
         if item.nodeid.startswith(VIRTUAL) and not any(map(item.get_closest_marker, ("process", "system"))):
             assert "cluster_directory" not in fixtures, f"{item.nodeid} starts real peers, so it cannot be in VIRTUAL"

@@ -99,6 +99,7 @@ NOT_RUN = {
 }
 
 SHORTER = {
+    "pytest test_5d.py": "pytest test_5d.py -k sim-3",
     "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
     "--faults kill --minutes 0.1": "--faults kill-one --cycles 3",

@@ -54,13 +54,12 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
 def test_its_crash_test_fails_if_the_peer_does_not_come_back(tmp_path: Path) -> None:
     """The other controllers have the new configuration. So the test must look at that one peer."""
     test = saved("test_crash.py")
-    for right, wrong in (("await cluster.start(peer)", "pass"), ("fail_after(30)", "fail_after(3)")):
-        assert test.count(right) == 1
-        test = test.replace(right, wrong)
-    (tmp_path / "test_crash.py").write_text(test)
+    start = "await cluster.start(peer)"
+    assert test.count(start) == 1
+    (tmp_path / "test_crash.py").write_text(test.replace(start, "pass"))
     said = shell_in(tmp_path).run("pytest test_crash.py", code=1)
-    first = r"- shardkv -+\nserver-0-\d is down: it crashed at move.freeze.done, as the test asked\n"
-    assert "2 failed" in said and "TooSlowError" in said and len(re.findall(first, said)) == 2, said
+    first = r"- shardkv -+\nserver-0-\d is down: the test killed it\n"
+    assert "2 failed" in said and "assert [1, 2] == [1]" in said and len(re.findall(first, said)) == 2, said
 
 
 @pytest.mark.process
@@ -73,7 +72,7 @@ def test_its_note_gets_lost_without_the_sync(tmp_path: Path) -> None:
 
 def test_the_body_of_its_crash_test_is_short() -> None:
     test = saved("test_crash.py")
-    assert len(test.split("\n\n\n")[1].splitlines()) <= 15
+    assert len(test.splitlines()) <= 15
 
 
 @pytest.mark.process

@@ -217,11 +217,14 @@ def _serve(
 
     run, create = host(settings)
     from shardkv.store.engine import StoreError
+    from shardkv.tools.cluster.cut_file import obey_cuts
     from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing, refuse_foreign, require_database
     from shardkv.tools.cluster.processes import data_lost_text, has_data
 
     if failpoints is not None and (wrong := _arm(failpoints, report)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
+    if file is not None and is_loopback(settings.listen[0]) and obey_cuts(file.absolute().parent, settings.name):
+        warnings = [*warnings, "a test may cut this peer off from others: it obeys run/cuts"]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
     # Nearly all objects so far stay for ever, so the garbage collector can ignore them.

@@ -38,6 +38,7 @@ from shardkv.raftlog.net.base import (
     WrongServer,
     contained,
 )
+from shardkv.raftlog.net.cuts import RULES, is_cut, while_cut
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_HANDSHAKE_BYTES,
@@ -160,6 +161,9 @@ class TcpTransport:
             link = self._links.get(to)
             if link is None or link.outbox is None:
                 continue
+            if RULES and is_cut(link.address):
+                link.silence.asked.set()
+                continue
             data = encoded.get(id(message))
             if data is None:
                 data = encoded[id(message)] = encode_message_bytes(message)
@@ -237,7 +241,7 @@ class TcpTransport:
             self._troubles(f"peer {peer} at {where} is dialled again: {SILENT}")
             is_silent, link.redials = True, 0  # it may live, so this is no reason for a fast fail-over
             nursery.cancel_scope.cancel()
-        return not is_silent
+        return not is_silent and not is_cut(link.address)
 
     async def _read_signs(self, peer: int, stream: Stream, silence: Silence, scope: trio.CancelScope) -> None:
         """Cancel `scope` when the other side closes the connection, or sends what is no sign of life."""
@@ -709,17 +713,22 @@ class TcpRpcClient:
                 connection.wake = trio.Event()
                 await connection.wake.wait()
             self.requests_sent += len(batch)
+            if RULES:
+                await while_cut(connection.address)
             await stream.send_all(b"".join(encode_batch(batch, connection.limits, SENT_BYTES)))
 
     async def _receive(self, connection: _Connection, stream: Stream, scope: trio.CancelScope) -> None:
         why = "the connection was closed"
         try:
             while data := await stream.receive_some(RECEIVE_BYTES):
+                if RULES:
+                    await while_cut(connection.address)
                 for number, reply in connection.replies_in(bytes(data), trio.current_time()):
                     connection.answered(number, reply)
         except trio.BrokenResourceError as error:
             why = f"the connection was lost: {error.__cause__ or error}"
         except CodecError as error:
             why = f"the server speaks another protocol: {error}"
+        await while_cut(connection.address)
         connection.close(why)
         scope.cancel()

@@ -15,6 +15,7 @@ import trio
 
 from shardkv.raftlog.net.access import NONCE_BYTES, Token, caller_proof, server_proof, token_id, transcript
 from shardkv.raftlog.net.address import Address
+from shardkv.raftlog.net.cuts import while_cut
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
     SENT_BYTES,
@@ -102,6 +103,7 @@ async def dial(
                 raise
         token = replace(token, secret=token.second, second=b"")
     with trio.move_on_after(CONNECT_S):
+        await while_cut(address)
         raw = await connect_to_any(ips or address[:1], address[1])
         done = False
         try:

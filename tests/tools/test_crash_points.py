@@ -16,7 +16,9 @@ from shardkv.config import shard_of
 from shardkv.errors import Refused
 from shardkv.places import peer_directories
 from shardkv.testing import (
+    Cluster,
     ClusterError,
+    ClusterFactory,
     ProcessCluster,
     SimCluster,
     Simulation,
@@ -33,7 +35,6 @@ from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.points import watching
 from tests.reference import points_page
 
-Cluster = ProcessCluster | SimCluster
 LAYOUT: dict[str, Any] = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 4}
 ONLY = "server-0-0"
 KEYS = [b"%d" % number for number in range(8)]
@@ -50,6 +51,15 @@ def on_both_simulators(body: Callable[[SimCluster], Awaitable[None]], **layout: 
         world.run(main, world)
     finally:
         world.close()
+
+
+def with_simple_peers(body: Callable[[SimCluster], Awaitable[None]], **layout: Any) -> None:
+    """Those of `shardkv_sim`, which `shardkv_both` does not run."""
+
+    async def main(world: SimWorld) -> None:
+        await body(await start_cluster(world, **LAYOUT | layout))
+
+    Simulation(1, 600)(main)
 
 
 async def the_verbs(cluster: Cluster) -> None:
@@ -101,18 +111,18 @@ async def the_verbs(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_the_verbs_in_simulated_clusters() -> None:
-    on_both_simulators(the_verbs)
+def test_the_verbs_with_simple_peers() -> None:
+    with_simple_peers(the_verbs)
 
 
-@pytest.mark.process
-@pytest.mark.slow
-async def test_the_verbs_with_real_processes(tmp_path: Path) -> None:
-    async with ProcessCluster(tmp_path, **LAYOUT) as cluster:
+async def test_the_verbs(shardkv_both: ClusterFactory) -> None:
+    async with shardkv_both(**LAYOUT) as cluster:
         await the_verbs(cluster)
-    assert cluster._report() == [
+    assert shardkv_both._report()[:4] == [
         "server-2-0 is down: the test killed it",
-        f"logs of the processes: {tmp_path / 'logs'}",
+        "the faults, in order:",
+        "  crash_at server-0-0 move.probe.begin (not reached)",
+        "  start server-0-0 (not finished)",
     ]
 
 
@@ -161,7 +171,7 @@ def test_a_crash_before_a_commit_loses_it_and_one_after_it_does_not(shardkv_sim:
 
 
 @pytest.mark.slow
-def test_the_copies_of_simulated_disks_go_with_their_cluster() -> None:
+def test_the_copies_of_simulated_disks_outlive_their_cluster() -> None:
     async def body(world: SimWorld) -> Any:
         cluster = await start_cluster(world, **LAYOUT)
         early = await cluster.disk(ONLY)
@@ -175,7 +185,7 @@ def test_the_copies_of_simulated_disks_go_with_their_cluster() -> None:
     directory = disk.directory
     del disk
     gc.collect()
-    assert not directory.exists()
+    assert directory.exists()
 
 
 # --- snapshots on demand -------------------------------------------------------------------------------------------------
@@ -214,16 +224,14 @@ async def snapshots(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_snapshots_on_demand_in_simulated_clusters() -> None:
-    on_both_simulators(snapshots, ctrl_peers=3)
+def test_snapshots_on_demand_with_simple_peers() -> None:
+    with_simple_peers(snapshots, ctrl_peers=3)
 
 
-@pytest.mark.process
-@pytest.mark.slow
-async def test_snapshots_on_demand_with_real_processes(tmp_path: Path) -> None:
-    async with ProcessCluster(tmp_path, **LAYOUT | {"ctrl_peers": 3}) as cluster:
+async def test_snapshots_on_demand(shardkv_both: ClusterFactory) -> None:
+    async with shardkv_both(**LAYOUT | {"ctrl_peers": 3}) as cluster:
         await snapshots(cluster)
-    assert not any(findings(peer_directories(tmp_path)).values())
+    assert not any(findings(peer_directories((await cluster.disks()).directory)).values())
 
 
 def test_a_running_follower_that_is_behind_compacts_its_own_log(shardkv_sim: Simulation) -> None:

@@ -7,6 +7,7 @@ old_keys                a cluster that begins with the keys of an embedded store
 remote/                 a running cluster, as seen over the network
 local                   `LocalCluster`: start, stop and change a cluster on this machine
 copies, traps           notice a copied directory; make a peer crash at a named point
+cut_file                cuts between the peers of a test
 procedures/             operations of several steps: members, replacements, backups, upgrades
 """
 

@@ -51,6 +51,26 @@ def between(some: Iterable[str], others: Iterable[str]) -> set[Link]:
 class CutLinks(set[Link]):
     """The links of a simulated network that are cut now. It is a set, because each packet is looked up in it."""
 
+    def __init__(self, links: Iterable[Link] = ()) -> None:
+        super().__init__(links)
+        self.isolated: dict[str, frozenset[str]] = {}
+        """The hosts that are cut off from all, each with the hosts that existed then."""
+        self.leaks: dict[str, str] = {}
+        """A warning for each of them that a later host has reached."""
+
+    def passes(self, source: str, target: str) -> bool:
+        """Whether a packet gets through."""
+        if (source, target) in self:
+            return False
+        if target in self.isolated and source != target and source not in self.isolated[target]:
+            why = "`net.isolate` cuts only the hosts that exist, so make that host or client first"
+            self.leaks.setdefault(target, f"{source} has reached the isolated {target}: {why}")
+        return True
+
+    def clear(self) -> None:
+        """Open all links."""
+        self.mend(set(self))
+
     def cut(self, links: Iterable[Link]) -> set[Link]:
         """Cut these links. Returns those that were open."""
         new = set(links) - self
@@ -61,6 +81,7 @@ class CutLinks(set[Link]):
         """Open these links. Returns those that were cut."""
         closed = self.intersection(links)
         self.difference_update(closed)
+        self.isolated = {name: hosts for name, hosts in self.isolated.items() if self.of_host(name)}
         return closed
 
     def of_host(self, name: str) -> set[Link]:

@@ -1,1 +1,1 @@
-"""Clusters for tests: the cluster of real processes, and the crash points that it shares with simulated ones."""
+"""Clusters for tests: the calls that real and simulated ones share (`cluster`), and the cluster of real processes."""

@@ -2,29 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+import shutil
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, NoReturn, Self, TypeVar
 
 import trio
+from trio.testing import MockClock
 
-import shardkv
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
+from shardkv.peer.status import PeerStatus
+from shardkv.places import peer_name
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.cluster.errors import WrongCall
+from shardkv.raftlog.storage import LOG_TABLES
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.cluster.cut_file import CutFile, Cuts
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.settings import Manifest, share_token
 from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
-from shardkv.tools.cluster.processes import PeerProcess, ProcessError
-from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.cluster.procedures.replacement import replace_peer
+from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
+from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
-from shardkv.tools.harness.crash_points import KILLED, CrashableCluster, Trap, crashed_at, down_lines
+from shardkv.tools.harness.cluster import Cluster, State
+from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, STOPPED, Trap, crashed_at, down_lines
+from shardkv.tools.harness.progress import Progress
 from shardkv.tools.harness.snapshots import snapshot_processes
 from shardkv.tools.harness.stored_config import read_stored_config
-from shardkv.tools.inspect.api import Peer, open_peer
+from shardkv.tools.inspect.api import Disks, Peer, open_peer
+from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.legacy.names import layout_fields, with_old_members
+from shardkv.tools.simnet.base.virtual_time import VirtualClock
 
 T = TypeVar("T")
 
@@ -52,22 +64,24 @@ class _ConnectsForEachCall(ControllerClient):
 
 @LocalCluster.register  # it was one in the first release
 @with_old_members
-class ProcessCluster(CrashableCluster):
+class ProcessCluster(Cluster):
     """A cluster of real processes on this machine. It runs inside a `with` or `async with` block, and all its processes end
     with the block.
 
-    Peers are named `server-GROUP-PEER`, and group 0 are the controllers. `kill`, `crash_at`, `stop`, `start`, `pause`,
-    `resume` and `disk` take the name of a peer, and `leader` and `snapshot` the number of a group. `up(cluster.layout)`
-    starts all peers that are down. Most of these are async: without `async`, use
-    `cluster.run(cluster.kill, "server-1-0")`.
+    It has the calls of `Cluster`, and `up(cluster.layout)` starts all peers that are down. Most calls are async: without
+    `async`, use `cluster.run(cluster.kill, "server-1-0")`.
     """
 
-    def __init__(self, folder: Path, **layout: Any) -> None:
-        """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others."""
+    def __init__(self, folder: Path, *, cuts: bool = False, **layout: Any) -> None:
+        """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others. `isolate`, `partition` and
+        `power_cut` need `cuts=True`, which makes the peers a little slower."""
         super().__init__()
         share_token()
         self._local = LocalCluster(folder)
         self._local.failpoints = self._failpoints
+        self._allows_cuts = cuts
+        self._cut_file: CutFile | None = None
+        self._turn = trio.Lock()
         self._traps: list[ProcessTrap] = []
         self._ended_by_test: dict[tuple[str, int], str] = {}
         """How, by the name of the peer and the beginning of that start in its log."""
@@ -82,10 +96,6 @@ class ProcessCluster(CrashableCluster):
         """The addresses of the controllers, which clients need to connect."""
         return list(self.addresses(0).values())
 
-    def client(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
-        """Connect a client: `async with cluster.client() as kv`. The options are those of `shardkv.connect`."""
-        return shardkv.connect(self.controllers, **options)
-
     def controller_client(self) -> ControllerClient:
         """A client of the controller peers, which adds and removes groups and moves shards. It needs no closing."""
         return _ConnectsForEachCall(self._local.manifest)
@@ -94,10 +104,8 @@ class ProcessCluster(CrashableCluster):
         manifest = self._local.manifest
         return await trio.to_thread.run_sync(read_stored_config, self.folder / name, manifest.cluster, manifest.shards)
 
-    async def _snapshot(self, gid: int, limit_s: float) -> None:
-        if gid not in (groups := self._local.manifest.groups):
-            raise WrongCall(f"there is no group {gid!r}: the groups are {', '.join(map(str, groups))}")
-        await snapshot_processes(self._local, gid, limit_s)
+    async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
+        await snapshot_processes(self._local, gid, limit_s, left_out)
 
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run `await work(*args)` in a test without `async`."""
@@ -105,37 +113,107 @@ class ProcessCluster(CrashableCluster):
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
         """The addresses of the peers by name, of one group or of all."""
+        if gid is not None and self._faults.strict:
+            self._need_group(gid)
         return self._local.addresses(gid)
 
     async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
         """Start the peers that are down, and wait until each group has a leader."""
         return await self._local.up(layout, limit_s)
 
-    async def leader(self, gid: int, limit_s: float = 10.0) -> str:
-        """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""
+    def _gids(self) -> list[int]:
+        return [gid for gid, group in self._local.manifest.groups.items() if group.active]
+
+    def _raft_groups(self) -> NoReturn:
+        raise WrongCall(
+            "the functions settle, check_peers and inject_faults need a simulated cluster: "
+            "use `await cluster.settle()`, `(await cluster.disks()).verdict()` and the cluster's own faults"
+        )
+
+    def _state(self, name: str) -> State:
+        process = self._local.process(name)
+        return "down" if not process.is_running() else "paused" if process.is_paused() else "running"
+
+    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
+        manifest = self._local.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            found = await peer_statuses(rpc, {name: at for name, at in manifest.addresses().items() if name in names})
+        return {name: _progress_in(status) for name, status in found.items()}
+
+    async def _leader(self, gid: int, limit_s: float) -> str:
         return await self._local.leader(gid, limit_s)
 
-    async def kill(self, name: str) -> None:
-        """`kill -9` one peer. Raises `ClusterError` if it is down."""
+    async def _kill(self, name: str, why: str = KILLED) -> None:
         await self._local.kill(name)
-        self._ended_by_test[name, self._local.process(name).log_start] = KILLED
+        self._ended_by_test[name, self._local.process(name).log_start] = why
 
-    async def stop(self, name: str) -> None:
-        """Let one peer hand over leadership and end."""
+    async def _stop(self, name: str) -> None:
         await self._local.stop(name)
-        self._ended_by_test[name, self._local.process(name).log_start] = "the test stopped it"
+        self._ended_by_test[name, self._local.process(name).log_start] = STOPPED
 
-    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
-        """Start one peer from its disk, and wait until it listens, or has crashed as `crash_at` asks. Raises `ClusterError`
-        if it runs already, and `ProcessError` if it does not start."""
+    async def _power_cut(self, name: str) -> None:
+        self._cut(self._cuts, silent=name)
+        await self._kill(name, POWER_CUT)
+
+    async def _start(self, name: str, limit_s: float) -> None:
         if self._traps and last_point(process := self._local.process(name)):
             await process.wait_ended(END_S)  # it has said its last words, but may still be dying
+        async with self._starting(name):
+            await self._local.start(name, limit_s)
+
+    async def _replace(self, name: str, limit_s: float) -> None:
+        async with self._starting(name):
+            await replace_peer(self._local, name, limit_s)
+
+    @asynccontextmanager
+    async def _starting(self, name: str) -> AsyncIterator[None]:
+        """Tasks take turns, because a start holds the lock of the directory. A crash that the test wants is no error."""
         waiting = self._waiting_traps(name)
         try:
-            await self._local.start(name, limit_s)
-        except ProcessError:
-            if not any(trap.has_struck() for trap in waiting):
-                raise
+            async with self._turn:
+                yield
+        except ProcessError as error:
+            if any(trap.has_struck() for trap in waiting):
+                return
+            if self._faults.strict:
+                raise ClusterError(str(error)) from None
+            raise
+
+    def _pause(self, name: str) -> None:
+        self._local.pause(name)
+        until = time.monotonic() + END_S
+        while self._state(name) == "running" and time.monotonic() < until:  # the signal takes a moment
+            time.sleep(0.001)
+
+    def _resume(self, name: str) -> None:
+        self._local.resume(name)
+
+    def _cut(self, cuts: Cuts, silent: str = "") -> None:
+        if self._cut_file is None:
+            raise WrongCall("these peers were not started for cuts: use shardkv_cluster(cuts=True) or shardkv_both")
+        self._cut_file.write(cuts, self.addresses(), silent)
+        self._cuts = cuts
+
+    def _has_disk(self, name: str) -> bool:
+        return has_data(self.folder / name)
+
+    def _wipe(self, name: str) -> None:
+        shutil.rmtree(self.folder / name)
+
+    def _change_last_entry(self, name: str, change: Callable[[bytes, bytes], bytes]) -> bool:
+        with closing(LmdbEngine.open(self.folder / name / "log", LOG_TABLES, None)) as log, log.write() as txn:
+            raw: Any = txn
+            with raw._txn.cursor(raw._db("entries")) as cursor:
+                return bool(
+                    cursor.last() and cursor.put(key := bytes(cursor.key()), change(key, bytes(cursor.value())))
+                )
+
+    def _all_disks(self) -> Path:
+        return self.folder
+
+    async def disks(self) -> Disks:
+        """See `Cluster.disks`."""
+        return await trio.to_thread.run_sync(open_disks, self.folder)
 
     async def _disk(self, name: str) -> Peer:
         return await trio.to_thread.run_sync(open_peer, self.folder / name)
@@ -161,15 +239,10 @@ class ProcessCluster(CrashableCluster):
     def _report(self) -> list[str]:
         """For the report of a failed test: who was down when it failed, the errors of all starts, and where the logs are."""
         down = self._down() if self._down_at_end is None else self._down_at_end
-        return [*down_lines(down), *self._local.deaths(), f"logs of the processes: {self.folder / 'logs'}"]
+        return [*down_lines(down), *self._log_lines()]
 
-    def pause(self, name: str) -> None:
-        """Stop the process of a peer for a while (SIGSTOP)."""
-        self._local.pause(name)
-
-    def resume(self, name: str) -> None:
-        """Continue the process of a peer (SIGCONT)."""
-        self._local.resume(name)
+    def _log_lines(self) -> list[str]:
+        return [*self._local.deaths(), f"logs of the processes: {self.folder / 'logs'}"]
 
     async def __aenter__(self) -> Self:
         await self._begin()
@@ -196,8 +269,19 @@ class ProcessCluster(CrashableCluster):
         trio.run(self._end_all)
 
     async def _begin(self) -> None:
+        clock = trio.lowlevel.current_clock()
+        if isinstance(clock, VirtualClock) or (isinstance(clock, MockClock) and not clock.rate):
+            raise WrongCall(
+                "real processes cannot run in the virtual time of `world`, `shardkv_sim` or a mock clock: "
+                "the fixture shardkv_both runs one test on real and on simulated peers"
+            )
         self._down_at_end = None
         try:
+            if self._allows_cuts:
+                with self._local.locked():
+                    self._local.prepare(self.layout)
+                self._cut_file = CutFile(self.folder)
+                self._cut(Cuts())
             await self.up(self.layout)
         except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
             await self._end_all()
@@ -210,6 +294,17 @@ class ProcessCluster(CrashableCluster):
         finally:
             with trio.CancelScope(shield=True):
                 await self._local.kill_all()
+            if self._cut_file is not None:
+                self._cut_file.close()
+                self._cut_file, self._cuts = None, Cuts()
         left = [name for name, process in self._local.processes.items() if process.is_running()]
         if left:
             raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
+
+
+def _progress_in(status: PeerStatus) -> Progress:
+    voters = tuple(peer_name(status["gid"], peer) for peer, votes, *_ in status.get("members", ()) if votes)
+    indexes = status["commit"], status["flushed"][1], status["last"][1]
+    return Progress(
+        status["role"], status["term"], *indexes, status["mode"] == "recovering", voters or (status["name"],)
+    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
@@ -21,7 +21,7 @@ Compact = Callable[[str, int, bool], Awaitable[tuple[bool, int]]]
 
 
 async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Compact, limit_s: float) -> None:
-    """See `CrashableCluster.snapshot`. `running` names the group's peers that are neither down nor paused."""
+    """See `Cluster.snapshot`. `running` names the group's peers that are neither down nor paused."""
     __tracebackhide__ = True
     if not (waiting := running()):
         raise ClusterError(f"group {gid} cannot write a snapshot: none of its peers is running")
@@ -46,12 +46,14 @@ async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Co
     )
 
 
-async def snapshot_processes(cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_S) -> None:
+async def snapshot_processes(
+    cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_S, left_out: Sequence[str] = ()
+) -> None:
     """`snapshot_group` for real processes."""
     __tracebackhide__ = True
 
     def running() -> list[str]:
-        return [name for name in cluster.running(gid) if not cluster.process(name).is_paused()]
+        return [name for name in cluster.running(gid) if name not in left_out and not cluster.process(name).is_paused()]
 
     async def compact(name: str, index: int, prepare: bool) -> tuple[bool, int]:
         try:

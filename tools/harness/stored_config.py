@@ -12,7 +12,7 @@ from shardkv.tools.inspect.ask.reader import Unreadable, peer_info
 
 
 def read_stored_config(directory: Path, cluster: bytes, shards: int) -> ShardConfig:
-    """See `CrashableCluster.stored_config`. The directory is named after its peer, and `cluster` is the cluster's id."""
+    """See `Cluster.stored_config`. The directory is named after its peer, and `cluster` is the cluster's id."""
     try:
         info = peer_info(directory)
     except Unreadable as error:

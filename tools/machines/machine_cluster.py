@@ -87,8 +87,9 @@ class ProcessGroup(ProcessCluster):
     """A group of real processes that run your own state machine. It runs inside a `with` or `async with` block like a
     `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on."""
 
-    def __init__(self, folder: Path, machine: type[StateMachine], replicas: int = 3) -> None:
-        super().__init__(folder, ctrl_peers=replicas)
+    def __init__(self, folder: Path, machine: type[StateMachine], replicas: int = 3, *, cuts: bool = False) -> None:
+        super().__init__(folder, ctrl_peers=replicas, cuts=cuts)
+        self._service = False
         self._local = RunsMachine(folder)
         self._local.machine, self._local.failpoints = machine, self._failpoints
 
@@ -111,6 +112,9 @@ class ProcessGroup(ProcessCluster):
         async with TcpRpcClient(token=find_token()) as rpc:
             wrong = await equal_states(rpc, self.addresses())
         assert not wrong, wrong
+
+    async def _replace(self, name: str, limit_s: float) -> None:
+        raise ClusterError(f"{name} runs your own state machine, so it cannot be replaced")
 
     def _need_no_deaths(self) -> None:
         if deaths := self._local.deaths():

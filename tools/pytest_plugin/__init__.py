@@ -3,6 +3,7 @@
     world             a simulated network for any Trio program
     shardkv_sim       runs an async function in a simulated world, in virtual time, from a seed
     shardkv_seed      the seed
+    shardkv_both      runs a test on a cluster of real processes, and on a simulated one
     shardkv_cluster   starts clusters of real processes, and ends them with the test
 
 pytest loads this package in every environment in which shardkv is installed. **The rules**, so that it harms nobody:
@@ -20,14 +21,16 @@ from typing import Any
 import pytest
 
 from shardkv.tools.pytest_plugin.fixtures import FIXTURES, add_fixtures
+from shardkv.tools.pytest_plugin.fixtures import shardkv_both as shardkv_both
 from shardkv.tools.pytest_plugin.fixtures import shardkv_cluster as shardkv_cluster
 from shardkv.tools.pytest_plugin.fixtures import shardkv_seed as shardkv_seed
 from shardkv.tools.pytest_plugin.fixtures import shardkv_sim as shardkv_sim
 from shardkv.tools.pytest_plugin.fixtures import world as world
-from shardkv.tools.pytest_plugin.items import is_simulated, seed_id, state_if_any
-from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_of
+from shardkv.tools.pytest_plugin.items import is_simulated, seed_id, state_if_any, uses
+from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_of, seeds_to_run
 
 pytest_plugins = (
+    "shardkv.tools.pytest_plugin.both",  # tests that run on both kinds of cluster
     "shardkv.tools.pytest_plugin.network",  # tests that run in the fixture `world`
     "shardkv.tools.pytest_plugin.shrink",  # `--shrink`
     "shardkv.tools.pytest_plugin.cluster_sweep",  # `sim_cluster_sweep`
@@ -91,13 +94,9 @@ def pytest_report_collectionfinish(config: pytest.Config, items: list[pytest.Ite
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Make one test per seed of each simulated test, if there are several seeds."""
-    if not is_simulated(metafunc.definition) or len(seeds := seeds_of(metafunc.config)) == 1:
-        return
-    if metafunc.definition.get_closest_marker("sim_world") is not None:
-        return
-    if any("shardkv_seed" in str(mark.args[:1]) for mark in metafunc.definition.iter_markers("parametrize")):
-        return  # the test chooses its seeds itself
-    metafunc.parametrize("shardkv_seed", seeds, ids=[seed_id(seed) for seed in seeds], indirect=True)
+    test = metafunc.definition
+    if is_simulated(test) and not uses(test, "shardkv_both") and (seeds := seeds_to_run(metafunc)):
+        metafunc.parametrize("shardkv_seed", seeds, ids=[seed_id(seed) for seed in seeds], indirect=True)
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)  # outside of the sweep's, which may make it a failure

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import Verdict, command, state_if_any, state_of, uses
+from shardkv.tools.pytest_plugin.items import Verdict, command, half_of, state_if_any, state_of, uses
 from shardkv.tools.pytest_plugin.options import given, spelled
 from shardkv.tools.pytest_plugin.replay import replay
 
@@ -36,7 +36,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
     from shardkv.tools.sim.point_sweep import Crash, Run
 
     state = state_of(item)
-    if not (uses(item, "world") or uses(item, "shardkv_sim")):
+    if half_of(item).kind == "real":
+        state.verdict = Verdict(f"{NOT_TRIED}: only the simulated half is swept")
+    elif not (uses(item, "world") or uses(item, "shardkv_sim")):
         problem = "sim_cluster_sweep needs the fixture `world` or `shardkv_sim`. For real processes, use `crash_at`."
         state.verdict = Verdict(NOT_TRIED, problem)
     elif item.get_closest_marker("sim_sweep") is not None:

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import inspect
 import sys
+import warnings
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import limit_of, reproduce, state_of
+from shardkv.tools.pytest_plugin.items import half_of, limit_of, reproduce, state_of, why_not_both
 from shardkv.tools.pytest_plugin.options import given, seeds_of
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
     from shardkv.tools.harness.process_cluster import ProcessCluster
+    from shardkv.tools.sim.both import ClusterFactory
     from shardkv.tools.sim.world import Simulation
     from shardkv.tools.simnet import World
     from shardkv.tools.simnet.faults import Plan
 
-FIXTURES = ("shardkv_seed", "shardkv_sim", "shardkv_cluster", "world")
+FIXTURES = ("shardkv_seed", "shardkv_sim", "shardkv_cluster", "shardkv_both", "world")
 
 
 @pytest.fixture
@@ -29,6 +32,8 @@ def shardkv_seed(request: pytest.FixtureRequest) -> int:
     """The seed of this test's simulations."""
     if (marker := request.node.get_closest_marker("sim_world")) is not None:
         return int(marker.args[0])
+    if (seed := half_of(request.node).seed) is not None:
+        return seed
     return int(getattr(request, "param", seeds_of(request.config)[0]))
 
 
@@ -72,25 +77,64 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
 
 
 @pytest.fixture
+def shardkv_both(
+    request: pytest.FixtureRequest, shardkv_seed: int, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ClusterFactory]:
+    """Runs an `async def` test on real processes and in a simulation: `async with shardkv_both(groups=1) as cluster`."""
+    item, state = request.node, state_of(request.node)
+    if why := why_not_both(item):
+        pytest.fail(why, False)
+    _check_trio()
+    from shardkv.raftlog.net.access import Role
+    from shardkv.tools.sim.both import ClusterFactory
+    from shardkv.tools.sim.tcp import TOKENS
+
+    factory = state.factory = ClusterFactory()
+    factory._folder = tmp_path_factory.mktemp(f"{half_of(item).kind}-cluster-")  # `tmp_path` may go with its test
+    state.notes.append(factory._report)
+    if half_of(item).kind == "real":
+        yield factory
+    else:
+        with closing(_new_world(item, shardkv_seed)) as made, pytest.MonkeyPatch.context() as patch:
+            patch.setenv("SHARDKV_TOKEN", TOKENS[Role.ADMIN].text)  # where clients of a real cluster find theirs
+            factory._world = made
+            state.notes.append(lambda: [made.report()[0], reproduce(item, shardkv_seed)])
+            yield factory
+    state.factory = None
+    if failed := factory._close():
+        pytest.fail("\n".join(failed), pytrace=False)
+
+
+@pytest.fixture
 def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     """A simulated network. An `async def` test with this fixture runs in it; in a `def` test call `world.run(main)`."""
     _check_trio()
+    item = request.node
+    with closing(_new_world(item, shardkv_seed)) as made:
+        state_of(item).notes.append(lambda: [*_peers_down(made), *made.report(), reproduce(item, shardkv_seed)])
+        yield made
+        for text in made.net._blocked.leaks.values():
+            warnings.warn(text, stacklevel=1)
+        cluster_world: Any = made._guest
+        if cluster_world is not None:
+            cluster_world._check_faults()
+
+
+def _new_world(item: pytest.Item, seed: int) -> World:
     from shardkv.tools.simnet import World
 
-    item, state = request.node, state_of(request.node)
+    state = state_of(item)
     plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
-    made = state.world = World(shardkv_seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
+    made = state.world = World(seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
     if state.play is not None:
         made._attach(state.play)
-    state.notes.append(lambda: [*_peers_down(made), *made.report(), reproduce(item, shardkv_seed)])
-    yield made
-    made.close()
+    return made
 
 
 def _peers_down(world: World) -> list[str]:
     """Of a simulated cluster in the world, if it has one."""
     cluster_world: Any = world._guest
-    return [] if cluster_world is None else cluster_world._down_lines()
+    return [] if cluster_world is None else cluster_world._down_lines(world.limit_s)
 
 
 def _marked_plan(item: pytest.Item) -> Plan | None:

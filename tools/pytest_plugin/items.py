@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardkv import shell
 from shardkv.tools.legacy.names import legacy_options
@@ -15,6 +16,7 @@ from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
 if TYPE_CHECKING:
     import pytest
 
+    from shardkv.tools.sim.both import ClusterFactory
     from shardkv.tools.sim.point_sweep import Run
     from shardkv.tools.simnet import World
     from shardkv.tools.simnet.faults import Plan
@@ -47,6 +49,8 @@ class State:
     """Functions that give further lines for the report of the test. They are called only if it fails."""
     world: World | None = None
     """Its simulated network, when it has been made."""
+    factory: ClusterFactory | None = None
+    """Its fixture `shardkv_both`."""
     plan: tuple[Plan, float] | None = None
     """The faults and the limit with which it is to be played, instead of its own."""
     play: Play | None = None
@@ -74,8 +78,24 @@ def is_ours(fixturedef: Any) -> bool:
     return getattr(fixturedef.func, "__module__", None) == FIXTURES_MODULE
 
 
-def uses(item: object, name: str) -> bool:
-    """Whether a test gets our fixture of this name, also through one that overrides it and asks for it."""
+class Half(NamedTuple):
+    """One case of a test with `shardkv_both`: "real" or "sim", with its seed if there are several."""
+
+    kind: str
+    seed: int | None = None
+
+
+def half_of(item: object) -> Half:
+    """Its `kind` is empty for a test without `shardkv_both`."""
+    found = getattr(getattr(item, "callspec", None), "params", {}).get("shardkv_both")
+    return found if isinstance(found, Half) else Half("")
+
+
+def uses(item: object, name: str, *, by_name: bool = False) -> bool:
+    """Whether a test gets our fixture of this name, also through one that overrides it and asks for it. The simulated half
+    of `shardkv_both` has a `world`, although not `by_name`."""
+    if name == "world" and not by_name and half_of(item).kind == "sim":
+        return True
     if name not in getattr(item, "fixturenames", ()):
         return False
     for fixturedef in reversed(getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {}).get(name, ())):
@@ -86,8 +106,28 @@ def uses(item: object, name: str) -> bool:
     return False
 
 
+def why_not_both(item: Any) -> str:
+    """Why this test cannot have the fixture. Empty if it can."""
+    if not half_of(item).kind:
+        return "shardkv_both must be an argument of the test or of a fixture: `getfixturevalue` comes too late"
+    if not any(map(item.config.pluginmanager.hasplugin, ("trio", "pytest_trio.plugin"))):
+        return "shardkv_both needs the plugin pytest-trio"
+    others = [name for name in ("world", "shardkv_sim", "shardkv_cluster") if uses(item, name, by_name=True)]
+    others += [name for name in ("mock_clock", "autojump_clock") if name in item.fixturenames]
+    others += [name for name in ("sim_sweep", "anyio", "asyncio") if item.get_closest_marker(name)]
+    if others:
+        return (
+            f"shardkv_both cannot be combined with `{others[0]}`: it runs the test on Trio, in real and in virtual time"
+        )
+    if hasattr(item.obj, "hypothesis") or not inspect.iscoroutinefunction(inspect.unwrap(item.obj)):
+        return "shardkv_both needs an `async def` test, without Hypothesis"
+    return ""
+
+
 def is_simulated(item: object) -> bool:
     """Whether a test has a seed of ours."""
+    if kind := half_of(item).kind:
+        return kind == "sim"
     names = ("shardkv_seed", "shardkv_sim", "world")
     return "shardkv_seed" in getattr(item, "fixturenames", ()) and any(uses(item, name) for name in names)
 

@@ -13,7 +13,7 @@ import inspect
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from itertools import zip_longest
 from pathlib import Path
@@ -152,6 +152,7 @@ def _play_again(item: pytest.Item, seed: int) -> list[str]:
         file = Path(folder, "events")
         words = command_words(item, seed, str(state_of(item).play or "") or "none")  # this play, not a whole sweep
         command = [sys.executable, "-m", *words, second_name("--sim-events"), str(file)]
+        command.append(f"--basetemp={folder}/tmp")  # or each such run displaces the kept files of an earlier one
         done = subprocess.run(
             command, cwd=item.config.invocation_params.dir, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
@@ -189,12 +190,45 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> An
         return None
     func = fixturedef.func
     arguments = {name: request.getfixturevalue(name) for name in fixturedef.argnames}
+    if (fixturedef.argname, getattr(func, "__module__", "")) == ("nursery", "pytest_trio.plugin"):
+        func, arguments = _nursery, {}
     is_async = inspect.iscoroutinefunction(func) or inspect.isasyncgenfunction(func)
     if not is_async and not any(isinstance(value, _Later) for value in arguments.values()):
         return None
     later = _Later(func, arguments)
     fixturedef.cached_result = (later, fixturedef.cache_key(request), None)
     return later
+
+
+async def _nursery() -> AsyncIterator[Any]:
+    """In place of pytest-trio's fixture, which only its own runner can make."""
+    import trio
+
+    async with trio.open_nursery() as nursery:
+        yield nursery
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def _torn_down(fixture: Any) -> AsyncIterator[Any]:
+    """As pytest does, keep the test's failure from the fixture, so that its code after `yield` runs."""
+    __tracebackhide__ = True
+    import trio
+
+    failure = None
+    try:
+        async with AsyncExitStack() as stack:
+            is_async = hasattr(fixture, "__aenter__")
+            value = await stack.enter_async_context(fixture) if is_async else stack.enter_context(fixture)
+            try:
+                yield value
+            except BaseException as error:  # tidy: pytest's outcomes are no `Exception`; all are raised again
+                if BaseExceptionGroup("", [error]).subgroup((trio.Cancelled, KeyboardInterrupt, GeneratorExit)):
+                    raise
+                failure = error
+    finally:
+        if failure is not None:
+            raise failure
 
 
 async def _with_fixtures(test: Callable[..., Any], arguments: dict[str, Any]) -> None:
@@ -205,12 +239,12 @@ async def _with_fixtures(test: Callable[..., Any], arguments: dict[str, Any]) ->
     async def value(later: Any) -> Any:
         if not isinstance(later, _Later):
             return later
-        if later not in made:
+        if later not in made or later.func is _nursery:  # each user has a nursery of its own
             func, kwargs = later.func, {name: await value(argument) for name, argument in later.arguments.items()}
             if inspect.isasyncgenfunction(func):
-                made[later] = await stack.enter_async_context(asynccontextmanager(func)(**kwargs))
+                made[later] = await stack.enter_async_context(_torn_down(asynccontextmanager(func)(**kwargs)))
             elif inspect.isgeneratorfunction(func):
-                made[later] = stack.enter_context(contextmanager(func)(**kwargs))
+                made[later] = await stack.enter_async_context(_torn_down(contextmanager(func)(**kwargs)))
             else:
                 found = func(**kwargs)
                 made[later] = await found if inspect.isawaitable(found) else found

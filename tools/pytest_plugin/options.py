@@ -269,3 +269,10 @@ def seeds_of(config: pytest.Config) -> range:
     one = given(config, "--sim-seed")
     chosen: range = given(config, "--sim-seeds") if one is None else range(one, one + 1)
     return chosen
+
+
+def seeds_to_run(metafunc: pytest.Metafunc) -> list[int]:
+    """The seeds that each get a case of this test. Empty if there is only one, or if the test chooses its seeds itself."""
+    test, seeds = metafunc.definition, list(seeds_of(metafunc.config))
+    has_own = any("shardkv_seed" in str(mark.args[:1]) for mark in test.iter_markers("parametrize"))
+    return [] if len(seeds) == 1 or has_own or test.get_closest_marker("sim_world") else seeds

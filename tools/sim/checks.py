@@ -27,6 +27,8 @@ async def settle(target: SimGroup | SimCluster, within_s: float = 30.0) -> None:
     log. Raises `AssertionError` if that takes longer than `within_s` virtual seconds, for example because clients go on
     writing."""
     groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
+    if isinstance(target, SimCluster):
+        target.heal()
     for group in groups:
         group._world.net.heal()
         group.resume()

@@ -41,9 +41,10 @@ from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.crashable import CrashableGroups
+from shardkv.tools.sim.directories import Copies
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.group import ON_READY, SimGroup, SimPeer, methods_of, server_name
-from shardkv.tools.sim.joined import sim_world_of
+from shardkv.tools.sim.joined import JoinedWorld, sim_world_of
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.tcp import TOKENS, TcpDriver, TcpNetwork
 from shardkv.tools.sim.world import SimWorld
@@ -103,7 +104,7 @@ class SimKvServer:
 
 @with_old_members
 class SimCluster(CrashableGroups):
-    """A cluster. `start_group` starts a group, which has no shards until a controller gives it some."""
+    """A simulated `Cluster`. `start_group` starts a group, which has no shards until a controller gives it some."""
 
     def __init__(
         self,
@@ -125,7 +126,7 @@ class SimCluster(CrashableGroups):
         level: int = LEVEL,
     ) -> None:
         super().__init__()
-        self._world = world
+        self._world, self._faults, self._copies = world, world._faults, Copies(world)
         self._lease_reads = lease_reads
         self._sessions_max = sessions_max
         self._store_sessions = store_sessions
@@ -235,6 +236,8 @@ class SimCluster(CrashableGroups):
                 level=self._level,
             )
             self._groups[gid]._controllers = self.store._addresses
+            if any(self._cuts):
+                self._cut(self._cuts)
         return self._groups[gid]
 
     def start_group(self, gid: int) -> SimGroup:
@@ -284,7 +287,7 @@ class SimCluster(CrashableGroups):
         peers = self.store.peers.values() if isinstance(self.store, SimGroup) else ()
         return max((self._level, *(peer.level.committed() for peer in peers)))
 
-    def client(
+    def client(  # type: ignore[override]  # it is older than `Cluster.client`, which `shardkv_both` gives instead
         self,
         host: SimHost | None = None,
         *,
@@ -299,6 +302,7 @@ class SimCluster(CrashableGroups):
         It asks the controller peers for the configuration, as in production. With `own_controller` it reads the configuration
         from their store itself, as in the labs. That is the default in a cluster without controller peers.
         """
+        self._world._has_patient_client |= deadline_s is None
         machine = host or self._client_host()
         rpc: Any = self._world.net.rpc(machine)
         rng = self._world.rng("clerk", machine.name)
@@ -332,6 +336,22 @@ class SimCluster(CrashableGroups):
         Without that marker, this does nothing."""
         self._world._on_prepared()
 
+    async def _begin(self, groups: int, *, join: bool = True) -> None:
+        """Start all peers, and create the first configuration."""
+        for gid in range(1, groups + 1):
+            self.group(gid)
+        if isinstance(self._world, JoinedWorld):  # real peers ask for the controllers' leader often until there is one
+            await self.start_group(0).wait_leader()
+        for group in self._raft_groups():
+            group.start()
+        for group in self._raft_groups():
+            await group.wait_leader()
+        await self.controller_client().init({gid: self._servers(gid) for gid in self._groups if join or gid == 1})
+        if self._faults.strict:
+            await self.settle()
+        for tell in ON_READY:
+            tell(self._world, self._raft_groups)
+
     async def _set_up(self, controller: Controller) -> ShardConfig:
         """Start group 0 and group 1, and create the first configuration, in which group 1 has all shards."""
         self.store.start()
@@ -358,15 +378,5 @@ async def start_cluster(
     if inner is not world and server_name(0, 0) in inner.net.hosts:
         raise ValueError("this world has a cluster already")
     cluster = SimCluster(inner, controllers=ctrl_peers, replicas=replicas, shards=shards, service=True)
-    for gid in range(1, groups + 1):
-        cluster.group(gid)
-    if inner is not world:  # real peers ask for the controllers' leader many times a second until there is one
-        await cluster.start_group(0).wait_leader()
-    for group in cluster._raft_groups():
-        group.start()
-    for group in cluster._raft_groups():
-        await group.wait_leader()
-    await cluster.controller_client().init({gid: cluster._servers(gid) for gid in cluster._groups})
-    for tell in ON_READY:
-        tell(inner, cluster._raft_groups)
+    await cluster._begin(groups)
     return cluster

@@ -3,32 +3,41 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from itertools import permutations
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import trio
 
 from shardkv.config import ShardConfig
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.types import Mode
+from shardkv.store.engine import StoreError
+from shardkv.tools.cluster.cut_file import Cuts
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.local import USABLE_S
-from shardkv.tools.harness.crash_points import KILLED, CrashableCluster, Trap
+from shardkv.tools.cluster.local import HAND_OVER_S
+from shardkv.tools.harness.cluster import Cluster, State
+from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, STOPPED, Trap
+from shardkv.tools.harness.progress import Progress
 from shardkv.tools.harness.snapshots import snapshot_group
 from shardkv.tools.harness.stored_config import read_stored_config
-from shardkv.tools.inspect.api import DiskError, Peer
-from shardkv.tools.sim.directories import Copies, cluster_id
+from shardkv.tools.inspect.api import DiskError, Disks, Peer
+from shardkv.tools.sim.directories import Copies, cluster_id, open_copies, write_copies
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.points import SimTrap, kill, watching
+from shardkv.tools.sim.tcp import TcpHost
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet.base.current import for_real
 
 
-class CrashableGroups(CrashableCluster):
+class CrashableGroups(Cluster):
     """The base of `SimCluster`."""
 
     _world: SimWorld
     _shards: int
-    _copies: Copies | None = None
+    _copies: Copies
 
     @abstractmethod
     def _raft_groups(self) -> list[SimGroup]:
@@ -39,57 +48,135 @@ class CrashableGroups(CrashableCluster):
         return next((group, peer) for group in self._raft_groups() for peer, its in group.names.items() if its == name)
 
     def _group(self, gid: int) -> SimGroup:
-        groups = {group._gid: group for group in self._raft_groups()}
-        if gid not in groups:
-            raise WrongCall(f"there is no group {gid!r}: the groups are {', '.join(map(str, groups))}")
-        return groups[gid]
+        self._need_group(gid)
+        return next(group for group in self._raft_groups() if group._gid == gid)
+
+    def _gids(self) -> list[int]:
+        return [group._gid for group in self._raft_groups()]
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
         """The addresses of the peers by name, of one group or of all."""
         groups = self._raft_groups() if gid is None else [self._group(gid)]
         return {name: at for group in groups for name, at in zip(group.names.values(), group._addresses, strict=True)}
 
-    async def leader(self, gid: int, limit_s: float = 10.0) -> str:
-        """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""
+    async def _leader(self, gid: int, limit_s: float) -> str:
         group = self._group(gid)
         try:
             return group.names[await group.wait_leader(limit_s)]
         except trio.TooSlowError:
             raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s") from None
 
-    async def kill(self, name: str) -> None:
-        """Crash one peer, as `kill -9` does. Raises `ClusterError` if it is down."""
+    def _state(self, name: str) -> State:
         group, peer = self._find(name)
-        if peer not in group.peers:
-            raise ClusterError(f"{name} does not run")
-        kill(group, peer, KILLED)
+        return "down" if peer not in group.peers else "paused" if group.peers[peer].host.paused else "running"
+
+    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
+        found = {}
+        for name in names:
+            group, peer = self._find(name)
+            its = group.peers[peer].node.status()
+            voters = tuple(group.names.get(member.id, "") for member in its.membership.voters)
+            indexes = its.commit, its.flushed.index, its.last.index
+            found[name] = Progress(its.role.name.lower(), its.term, *indexes, its.mode is Mode.RECOVERING, voters)
+        return found
+
+    async def _kill(self, name: str) -> None:
+        kill(*self._find(name), KILLED)
         await trio.lowlevel.checkpoint()
 
-    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
-        """Start one peer from its disk. That takes no virtual time. Raises `ClusterError` if it runs already."""
+    async def _stop(self, name: str) -> None:
+        group, peer = self._find(name)
+        alive = group.peers[peer]
+        alive.host.resume()
+        with trio.move_on_after(HAND_OVER_S):
+            if isinstance(alive.host, TcpHost):
+                alive.host.stop.set()
+                await self._world._until(lambda: not alive.host.alive, 0.01)
+            else:
+                await alive.node.stop()
+        if peer in group.peers:  # also if a sweep has crashed and restarted it meanwhile
+            kill(group, peer, STOPPED)
+
+    async def _power_cut(self, name: str) -> None:
+        kill(*self._find(name), POWER_CUT, powered=False)
+        await trio.lowlevel.checkpoint()
+
+    async def _start(self, name: str, limit_s: float) -> None:
+        __tracebackhide__ = True
         group, peer = self._find(name)
         if peer in group.peers:
             raise ClusterError(f"{name} runs already")
-        group.start(peer)
+        self._faults.tell(self._copies.changed())
+        try:
+            group.start(peer)
+        except StoreError as error:
+            if not self._faults.strict:
+                raise
+            kill(group, peer, str(error))
+            self._world.net.crash(name)
+            raise ClusterError(f"{name}: {error}") from None
         await trio.lowlevel.checkpoint()
+
+    async def _replace(self, name: str, limit_s: float) -> None:
+        group, peer = self._find(name)
+        if not await group._replace(peer, limit_s, is_lost=False):
+            why = f"group {group._gid} has no leader that a majority without {name} follows"
+            raise ClusterError(f"{name} was not replaced: {why}")
+
+    def _pause(self, name: str) -> None:
+        self._world.net.hosts[name].pause()
+
+    def _resume(self, name: str) -> None:
+        self._world.net.hosts[name].resume()
+
+    def _cut(self, cuts: Cuts) -> None:
+        links, blocked = list(permutations(self.addresses(), 2)), self._world.net._blocked
+        blocked.mend(link for link in links if self._cuts.separate(*link))
+        blocked.cut(link for link in links if cuts.separate(*link))
+        self._cuts = cuts
+
+    def _reaches(self, one: str, other: str) -> bool:
+        """The network may have cuts of its own."""
+        return self._world.net._blocked.isdisjoint([(one, other), (other, one)])
+
+    def _has_disk(self, name: str) -> bool:
+        return (name, "log") in self._world._disks or name not in self._find(name)[0]._made
+
+    def _wipe(self, name: str) -> None:
+        group, peer = self._find(name)
+        group._lose_disks(peer)
+
+    def _change_last_entry(self, name: str, change: Callable[[bytes, bytes], bytes]) -> bool:
+        entries = self._world._disks[name, "log"].tables["entries"]
+        for key in entries.keys[-1:]:
+            entries.records[key] = change(key, entries.records[key])
+        return bool(entries.keys)
+
+    def _all_disks(self) -> Path:
+        return self._copies.write(self._raft_groups(), whole=True)
+
+    async def disks(self) -> Disks:
+        """See `Cluster.disks`."""
+        await trio.lowlevel.checkpoint()
+        return open_copies(self._all_disks(), lambda name: self._state(name) != "down")
 
     async def _disk(self, name: str) -> Peer:
         group, peer = self._find(name)
         await trio.lowlevel.checkpoint()
-        self._copies = self._copies or Copies()
         return self._copies.of(
             name, [one for one in self._raft_groups() if one is group or not one._gid], running=peer in group.peers
         )
 
     async def _stored_config(self, name: str) -> ShardConfig:
         try:
-            disk = await self._disk(name)
+            await trio.lowlevel.checkpoint()
+            with for_real(), TemporaryDirectory() as folder:
+                write_copies([self._group(0)], Path(folder))
+                return read_stored_config(Path(folder, name), cluster_id(self._world), self._shards)
         except DiskError as error:
             raise ClusterError(f"{name} has no configuration that can be read: {error}") from error
-        with for_real():
-            return read_stored_config(disk.directory, cluster_id(self._world), self._shards)
 
-    async def _snapshot(self, gid: int, limit_s: float) -> None:
+    async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
         group = self._group(gid)
 
         def running() -> dict[str, Node]:
@@ -99,11 +186,13 @@ class CrashableGroups(CrashableCluster):
             node = running().get(name)
             return (False, 0) if node is None else node.compact_to(index, prepare)
 
-        await snapshot_group(gid, lambda: list(running()), compact, limit_s)
+        await snapshot_group(gid, lambda: [name for name in running() if name not in left_out], compact, limit_s)
 
     @asynccontextmanager
     async def _trap(self, name: str, point: str, occurrence: int) -> AsyncIterator[Trap]:
         group, peer = self._find(name)
+        if self._faults.strict and point.partition(".")[0] in ("shrink", "write"):
+            raise WrongCall(f"simulated peers have no LMDB, so they never reach {point}: use shardkv_cluster")
         trap = SimTrap(group, peer, point, occurrence)
         with watching(group, trap.seen):
             yield trap

@@ -47,6 +47,7 @@ from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cluster.procedures.empty_peer import join_first, wait_for_disk
 from shardkv.tools.common.cuts import Hosts
+from shardkv.tools.harness.crash_points import STOPPED
 from shardkv.tools.sim.client import CommandServer, GroupClient
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.hardware import SimHardware, empty_state
@@ -368,6 +369,13 @@ class SimGroup:
                 host.run(task)
             return alive.service or AddressReport(replica)
 
+        def ended(error: BaseException | None) -> None:
+            if error is not None:
+                return died(error)
+            if host.stop.is_set():
+                self._world._down[host.name] = STOPPED
+            return self.crash(peer)
+
         start_real_peer(
             host,
             self._settings(peer, host, machine),
@@ -376,7 +384,7 @@ class SimGroup:
             methods=methods_of(self._gid),
             make_service=make_service,
             opened=opened,
-            ended=lambda error: self.crash(peer) if error is None else died(error),
+            ended=ended,
         )
 
     # --- a peer on the network of messages ---------------------------------------------------------------------------
@@ -480,16 +488,23 @@ class SimGroup:
             disk_ids = read_disk_ids(txn, initial.hard.mode)
         return Formation(node, disk_ids, ask)
 
-    async def _replace(self, peer: int, within_s: float = 20.0) -> bool:
-        """Lose the disks of a peer, let its group admit a replacement, and start that one. Returns False if that
-        takes too long. Then the peer stays down."""
-        self._lose_disks(peer)
+    async def _replace(self, peer: int, within_s: float = 20.0, *, is_lost: bool = True) -> bool:
+        """Let the group admit a replacement of a peer, and start that one. Returns False if that takes too long. Then the
+        peer stays down. It loses its disks at once if it `is_lost`, and otherwise when the group has agreed."""
+        if is_lost:
+            self._lose_disks(peer)
+        tried = self._incarnations if is_lost else dict(self._incarnations)
         with trio.move_on_after(within_s):
             while True:
                 for leader in self.leaders():
-                    self._incarnations[peer] += 1
-                    at = await admit_replacement(self.peers[leader].node, peer, self._incarnations[peer], 2.0)
+                    if leader not in self.peers or (not is_lost and self.peers[leader].host.paused):
+                        continue
+                    tried[peer] += 1
+                    at = await admit_replacement(self.peers[leader].node, peer, tried[peer], 2.0)
                     if isinstance(at, LogId):
+                        if not is_lost:
+                            self._incarnations[peer] = tried[peer]
+                            self._lose_disks(peer)
                         self._succeed(peer, at)
                         return True
                 await trio.sleep(0.1)

@@ -116,7 +116,10 @@ def sim_world_of(world: SimWorld | World) -> SimWorld:
     if not isinstance(world, World):
         return world
     if (host := host_or_none()) is None or host.simulation is not world._simulation:
-        raise RuntimeError("this world does not run: start peers in the test, or in the function that `world.run` gets")
+        raise RuntimeError(
+            "this world does not run: start peers in the test, which must get `world` as its own or a fixture's argument, "
+            "or in the function that `world.run` gets. For real and simulated peers in one test, use shardkv_both"
+        )
     if world._guest is None:
         world._guest = JoinedWorld(world)
     assert isinstance(world._guest, JoinedWorld)

@@ -236,6 +236,8 @@ class SimNetwork:
         self.on_event: Callable[[str, float, str, str, bytes], None] = lambda *event: None
         """Called for each delivery: ("message" | "request" | "reply", time, source, target, its bytes)."""
         self._blocked = CutLinks()
+        self._named: set[str] = set()
+        """The hosts that cuts have named. They may be made later."""
         self._rejected: list[tuple[str, str]] = []
         """Between these peers, by (source, target), a firewall refuses dials. A link is here once for each such fault."""
         self._token = ""
@@ -294,11 +296,12 @@ class SimNetwork:
 
     def block(self, source: str, target: str) -> None:
         """Cut one direction."""
+        self._named.update((source, target))
         self._blocked.add((source, target))
 
     def unblock(self, source: str, target: str) -> None:
         """Restore one direction."""
-        self._blocked.discard((source, target))
+        self._blocked.mend([(source, target)])
 
     def partition(self, *sides: Iterable[str], others: Literal["connected", "cut"] = "cut") -> None:
         """Cut the links between hosts of different sides. Earlier cuts end.
@@ -307,13 +310,23 @@ class SimNetwork:
         """
         side_of = {name: number for number, side in enumerate(sides) for name in side}
         parts = [[name for name in side_of if side_of[name] == number] for number in range(len(sides))]
+        self._named.update(side_of)
         links = partitioned(parts, self.hosts, others)
         self._blocked.clear()
         self._blocked.cut(links)
 
     def isolate(self, name: str, others: Iterable[str] | None = None) -> None:
-        """Cut a host off from others, or from all. Earlier cuts stay."""
-        self._blocked.cut(between([name], self.hosts if others is None else others))
+        """Cut a host off from others, or from all that exist now. Earlier cuts stay."""
+        self._named.update([name], hosts := list(self.hosts if others is None else others))
+        self._blocked.cut(between([name], hosts))
+        if others is None:
+            self._blocked.isolated[name] = frozenset(hosts)
+
+    def _without_effect(self) -> Iterator[str]:
+        """The faults of a test that did less than it may believe."""
+        for name in sorted(self._named - self.hosts.keys(), key=str):
+            yield f"a cut had no effect: no host is called {name!r}; there are {', '.join(self.hosts)}"
+        yield from self._blocked.leaks.values()
 
     def rejoin(self, name: str) -> None:
         """Remove all cuts of one host."""
@@ -325,7 +338,7 @@ class SimNetwork:
 
     def reaches(self, source: str, target: str) -> bool:
         """Whether a message would arrive now."""
-        return (source, target) not in self._blocked
+        return not self._blocked or self._blocked.passes(source, target)
 
     def conditions_of(self, source: str, target: str) -> NetConditions:
         """The conditions of one link, in one direction."""

@@ -106,7 +106,8 @@ class Run:
         self.visits.append(visit := Visit(name, point, self._counts[name, point], group._gid, world.now()))
         if self.crash is not None and visit[:3] == self.crash[:3]:
             self._crashed = True
-            world.note(f"the sweep: {self.crash.in_words()}")
+            world.note(line := f"the sweep: {self.crash.in_words()}")
+            world._faults.lines.append(line)
             victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
             why = f"the sweep crashed it at {point}"
             self.still_down = lambda: [one for one in victims if world._down.get(group.names[one]) == why]

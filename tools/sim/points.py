@@ -56,12 +56,12 @@ def _is_at_work(peer: SimPeer, by: object) -> bool:
     return trio.lowlevel.in_trio_task() and runs_below(root)
 
 
-def kill(group: SimGroup, peer: int, why: str) -> None:
+def kill(group: SimGroup, peer: int, why: str, *, powered: bool = True) -> None:
     """End a peer as `kill -9` does, also in the middle of its own code. That may run on until it waits, but reaches neither
-    disk nor network. A start is ended by `StartEnded`."""
+    disk nor network. A start is ended by `StartEnded`. Unless the host stays `powered`, nobody hears of it."""
     world, name = group._world, group.names[peer]
     world._down[name] = why
-    world.net.hosts[name]._powered = True
+    world.net.hosts[name]._powered = powered
     if world._starting == name:
         raise StartEnded
     group.crash(peer)

@@ -12,8 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import trio
-
 from shardkv.codes import Code
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import VersionedMachine
@@ -76,7 +74,7 @@ def start_real_peer(
         return replica
 
     async def run(first: Replica) -> None:
-        stop, error = trio.Event(), None
+        stop, error = on.stop, None
         try:
             await run_replicas(make, lambda replica: host(replica, stop, make_service, methods), first)
         except* StoreError as errors:

@@ -25,7 +25,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, World
-from shardkv.tools.simnet.base.current import HOST, playing
+from shardkv.tools.simnet.base.current import HOST, for_real, playing
 
 CLUSTER = bytes(16)
 PORT = 7000
@@ -43,6 +43,7 @@ class Machine(Host):
     """The machine of a host. It tells its peer what happens to it, unless the peer is the cause."""
 
     peer: TcpHost | None = None
+    lost_folder = False
     _agreeing = _has_current_folder = _has_foreign_code = False
 
     @contextmanager
@@ -53,6 +54,16 @@ class Machine(Host):
             yield not before
         finally:
             self._agreeing = before
+
+    def start(self) -> None:
+        """See `Host.start`. That would make a deleted folder again."""
+        self.look_for_folder()
+        super().start()
+
+    def look_for_folder(self) -> None:
+        """Note it if the test has deleted the folder of a peer's host."""
+        with for_real():
+            self.lost_folder |= self.peer is not None and not self.folder.exists()
 
     def _becomes(self, state: str, text: str) -> None:
         super()._becomes(state, text)
@@ -70,6 +81,8 @@ class TcpHost(SimHost):
     def __init__(self, name: str, machine: Host, rng: Random) -> None:
         super().__init__(name)
         self.machine = machine
+        self.stop = trio.Event()
+        """Tells the peer on it to end in good order."""
         self._rng = rng
 
     def follow(self, state: str) -> None:
@@ -209,6 +222,14 @@ class TcpNetwork(SimNetwork):
     def _adjusted(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
         net = self.links.get(link := (source, target), self.conditions)
         return _link(net.delay_s, net.request_loss + net.reply_loss, self._bandwidths.get(link, inf))
+
+    def _without_effect(self) -> Iterator[str]:
+        """See `SimNetwork._without_effect`."""
+        for name, machine in self.wire.net.hosts.items():
+            if isinstance(machine, Machine):
+                machine.look_for_folder()
+                if machine.lost_folder:
+                    yield f"the deleted folder of the host {name} does not hold that peer's log and state: use `cluster.wipe`"
 
     def _address(self, name: str) -> str:
         return _with_port(name)

@@ -20,6 +20,7 @@ from shardkv.store.segments import MemoryFiles
 from shardkv.tools.common.cuts import Link
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.harness.crash_points import down_lines
+from shardkv.tools.harness.fault_log import FaultLog
 from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.sim.tcp import TcpNetwork
@@ -80,6 +81,8 @@ class SimWorld:
         self._after_start: list[Callable[[], None]] = []
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""
+        self._faults = FaultLog()
+        self._has_patient_client = False
         nursery.start_soon(self.net.pump)
 
     def rng(self, *purpose: Any) -> Random:
@@ -159,9 +162,14 @@ class SimWorld:
         else:
             self._after_start.append(act)
 
-    def _down_lines(self) -> list[str]:
+    def _down_lines(self, limit_s: float) -> list[str]:
         """How the report of a failed test begins."""
-        return down_lines(self._down)
+        hint = "cluster.client() has no deadline here, so its calls wait for ever: give it `deadline_s`"
+        return down_lines(self._down) + [hint] * (self._has_patient_client and self.now() >= limit_s)
+
+    def _check_faults(self) -> None:
+        """At the end of a test: tell it of its faults that had no effect."""
+        self._faults.tell([*self._faults.at_end(), *self.net._without_effect()])
 
     def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
         """The disk of a host, and whether it is new. A disk survives its host."""
@@ -262,7 +270,9 @@ class Simulation:
             root = trio.lowlevel.current_task()
             world.net.later(self.limit_s * JUST_BEFORE, lambda: places.extend(hangs.waiting(root)))
             try:
-                return await body(world)
+                result = await body(world)
+                world._check_faults()
+                return result
             finally:
                 self._ended_s = world.now()
 
@@ -283,7 +293,7 @@ class Simulation:
         trace, notes = self._world._trace, self._world._story
         left_out = [f"... {len(notes) - NOTES_SHOWN} lines before"] if len(notes) > NOTES_SHOWN else []
         return [
-            *self._world._down_lines(),
+            *self._world._down_lines(self.limit_s),
             *left_out,
             *(f"{at:9.3f} s  {text}" for at, text in notes[-NOTES_SHOWN:]),
             f"seed {self.seed}: at {self._ended_s:.3f} virtual s, {trace.count} events, trace {trace.hexdigest()}",

@@ -54,8 +54,9 @@ class Network(Links):
         self.mend([(source, target)])
 
     def isolate(self, name: str) -> None:
-        """Cut a host off from all others, in both directions."""
+        """Cut a host off from all hosts that exist now, in both directions."""
         self.cut(between([self._known(name)], self.hosts))
+        self._blocked.isolated[name] = frozenset(self.hosts)
 
     def rejoin(self, name: str) -> None:
         """Remove all cuts between a host and others."""
@@ -76,7 +77,7 @@ class Network(Links):
 
     def reaches(self, source: Host, target: Host) -> bool:
         """Whether a packet may pass now, as far as cuts go."""
-        return not self._blocked or (source.name, target.name) not in self._blocked
+        return not self._blocked or self._blocked.passes(source.name, target.name)
 
     def _reaches(self, source: Ports, target: Ports) -> bool:
         return self.reaches(self.hosts[source.name], self.hosts[target.name])  # a test may have replaced that method

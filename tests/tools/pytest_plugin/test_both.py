@@ -1,0 +1,173 @@
+"""The fixture `shardkv_both` in users' suites, and what the older fixtures say about faults without effect."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from shardkv import disks
+from tests.support.inner_pytest import installed, run_pytest, suite
+from tests.support.pages import ROOT, SAVED
+
+pytestmark = pytest.mark.slow
+
+EXAMPLE = ROOT / "docs/examples/controllers/test_controllers.py"
+HEAD = """
+import shutil, pytest, trio
+from shardkv.testing import start_cluster
+ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
+
+@pytest.fixture
+async def cluster(shardkv_both):
+    async with shardkv_both(**ONE) as started:
+        yield started
+
+@pytest.fixture
+async def tidy():
+    yield
+    print("torn", "down")
+"""
+
+
+def reports(said):
+    """By the name of the test."""
+    parts = re.split(r"^_+ (?:ERROR at \w+ of )?(test\S+) _+$", said.split("short test summary")[0], flags=re.MULTILINE)
+    return dict(zip(parts[1::2], parts[2::2], strict=True))
+
+
+@pytest.mark.parametrize("half", [pytest.param("real", marks=pytest.mark.process), "sim"])
+def test_the_example_passes(tmp_path, half):
+    shutil.copy(EXAMPLE, tmp_path / "test_it.py")
+    said = run_pytest(tmp_path, "-W", "error", "-k", f"[{half}", others=True).stdout
+    assert "10 passed" in said, said
+
+
+@pytest.mark.long  # mypy checks it in `make types`
+def test_pyright_accepts_the_example_and_knows_its_types(tmp_path, monkeypatch):
+    installed("pyright", monkeypatch)
+    text = EXAMPLE.read_text() + "        await cluster.kill(0)\n"
+    (tmp_path / "program.py").write_text(text)
+    (tmp_path / "shardkv").symlink_to(ROOT / "shardkv")
+    monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # or it asks the network for a newer version
+    options = ["--pythonpath", sys.executable]
+    done = subprocess.run([sys.executable, "-m", "pyright", *options, "program.py"], cwd=tmp_path, capture_output=True)
+    assert re.findall(rb"program\.py:(\d+):.*error", done.stdout) == [b"%d" % text.count("\n")], done
+
+
+def test_the_page_begins_with_the_first_test_of_the_example():
+    (_, text), *_ = SAVED.findall((ROOT / "docs/testing/controllers.md").read_text())
+    assert text.split("\n\n\n")[1] in EXAMPLE.read_text()
+
+
+FAILING = """
+async def test_fails(cluster, tidy):
+    cluster.isolate("server-1-0")
+    await cluster.power_cut("server-1-0")
+    assert False
+
+async def test_forgets(cluster):
+    cluster.kill("server-1-0")
+    cluster.crash_at("server-1-0", "reply")
+
+async def test_no_block(shardkv_both): shardkv_both()
+async def test_world(cluster, world): pass
+async def test_clock(cluster, autojump_clock): pass
+def test_plain(shardkv_both): pass
+def test_late(request): request.getfixturevalue("shardkv_both")
+"""
+
+
+@pytest.mark.process
+def test_a_failure_shows_the_cluster_and_a_mistake_is_a_failure(tmp_path):
+    found = reports(said := suite(tmp_path, HEAD + FAILING, others=True))
+    assert "7 failed, 6 errors" in said and "comes too late" in found["test_late"], said
+    for half in ("real", "sim"):
+        report = found[f"test_fails[{half}]"]
+        assert "in order:\n  isolate server-1-0\n  power_cut server-1-0\n" in report and "torn down" in report
+        assert re.findall(r": (\w+), term [1-9], commit [1-9]\d*, snapshot [1-9]", report) == ["leader", "down"]
+        (folder,) = shlex.split(re.findall("shardkv inspect (.*)", report)[0])
+        assert disks.open(folder).verdict().result == "fine"
+        for test, text in (
+            ("forgets", r"kill\(\) had no effect: it needs `await` .*test_suite.py"),
+            ("forgets", r"crash_at\(\) had no effect: it needs `async with` .*test_suite.py"),
+            ("no_block", r"shardkv_both\(\) had no effect"),
+            ("world", "cannot be combined with `world`"),
+            ("clock", "cannot be combined with `autojump_clock`"),
+            ("plain", "needs an `async def` test"),
+        ):
+            assert re.search(text, found[f"test_{test}[{half}]"])
+
+
+SWEPT = """
+def writer(key):
+    async def fixture(cluster):
+        async with cluster.client() as kv:
+            await kv.put(key, b"")
+            yield kv
+    return pytest.fixture(fixture, name=key)
+
+a, b, c = map(writer, "abc")
+
+@pytest.mark.sim_cluster_sweep("server-1-0", points="save.*", most=3)
+async def test_swept(cluster, a, b, c):
+    cluster.sweep_from_here()
+    assert await a.add("count", 1) == 1
+"""
+
+
+def test_seeds_and_sweeps_multiply_the_simulated_half_and_repeat_with_several_fixtures(tmp_path):
+    said = suite(tmp_path, HEAD + SWEPT, "--sim-seeds", "2", "--sim-twice", "-k", "sim-seed", others=True)
+    assert "2 passed, 1 deselected" in said and "[sim-seed=2]: 3 of " in said, said
+
+
+OLDER = """
+async def mistakes(world):
+    cluster = await start_cluster(world, **ONE)
+    shutil.rmtree((await cluster.disk("server-1-0")).directory)
+    await cluster.kill("server-1-0")
+    world.net.isolate("server-0-0")
+    return cluster
+
+def test_sim(shardkv_sim):
+    async def body(world):
+        cluster = await mistakes(world)
+        cluster.crash_at("server-1-0", "reply")
+        world.net.isolate("server1-0")
+        await cluster.controller_client().query()
+    shardkv_sim(body)
+
+async def test_world(world):
+    cluster = await mistakes(world)
+    shutil.rmtree(world.net.hosts["server-1-0"].folder)
+    await cluster.start("server-1-0")
+    await (await world.host("later").run(trio.open_tcp_stream, "server-0-0", 7000)).aclose()
+
+async def test_real_in_world(world, shardkv_cluster, tidy, nursery):
+    nursery.start_soon(trio.sleep_forever)
+    async with shardkv_cluster(): pass
+
+@pytest.mark.sim_limit(5)
+async def test_waits(world):
+    cluster = await start_cluster(world, **ONE)
+    await cluster.kill("server-1-0")
+    await cluster.client().get("key")
+"""
+
+
+def test_the_older_fixtures_warn(tmp_path):
+    said = suite(tmp_path, HEAD + OLDER, "-W", "always", others=True)
+    assert "2 failed, 2 passed" in said, said
+    for text in ("has changed a copy of the disk of server-1-0", "has reached the isolated server-0-0"):
+        assert said.count(text) == 2, said
+    for text in ("crash_at() had no effect", "no host is called 'server1-0'", "deleted folder of the host server-1-0"):
+        assert text in said
+    found = reports(said)
+    assert (
+        "cannot run in the virtual time" in found["test_real_in_world"] and "torn down" in found["test_real_in_world"]
+    )
+    assert "has no deadline" in found["test_waits"]

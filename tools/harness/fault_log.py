@@ -1,0 +1,91 @@
+"""The faults of a test, and those that had no effect."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import warnings
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import wraps
+from typing import Any, TypeVar
+
+from shardkv.tools.cluster.errors import WrongCall
+
+T = TypeVar("T")
+
+
+class FaultLog:
+    """A fault without effect is an error if the log is `strict`, as in `shardkv_both`. Otherwise it is a warning."""
+
+    def __init__(self, *, strict: bool = False) -> None:
+        self.strict = strict
+        self.lines: list[str] = []
+        """What the test has done to its peers, in order."""
+        self.checks: list[Callable[[], Iterable[str]]] = []
+        """They describe faults that had no effect, each fault once."""
+        self._blocks: dict[object, str] = {}
+        self._calls: dict[Coroutine[Any, Any, Any], str] = {}
+
+    def tell(self, mistakes: Iterable[str]) -> None:
+        """Raise `WrongCall` or warn, if there are any."""
+        __tracebackhide__ = True
+        if (text := "\n".join(mistakes)) and self.strict:
+            raise WrongCall(text)
+        if text:
+            warnings.warn(text, stacklevel=2)
+
+    def at_end(self) -> list[str]:
+        """The mistakes that the test was not told of. Only now is it certain that a call will never be awaited."""
+        found = list(self._blocks.values())
+        for call, text in self._calls.items():
+            if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
+                call.close()
+                found.append(text)
+        self._blocks.clear()
+        return found + [text for check in self.checks for text in check()]
+
+    def must_enter(
+        self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]
+    ) -> AbstractAsyncContextManager[T]:
+        """`make()` for the function `name` to return. Not to enter it is a mistake."""
+        blocks, key = self._blocks, object()
+        blocks[key] = _forgotten(name, "async with", 3)
+
+        @asynccontextmanager
+        async def block() -> AsyncIterator[T]:
+            __tracebackhide__ = True
+            blocks.pop(key, None)
+            async with make() as value:
+                yield value
+
+        def dropped() -> None:
+            if key in blocks:
+                warnings.warn(blocks.pop(key), stacklevel=3)
+
+        made = block()
+        if not self.strict:  # it may have no fixture that sees the end of the test
+            weakref.finalize(made, dropped)
+        return made
+
+    def must_await(self, target: object) -> None:
+        """Not to await a public async method of `target` is a mistake from now on. Python itself only warns."""
+
+        def watched(method: Callable[..., Any]) -> Callable[..., Any]:
+            @wraps(method)
+            def call(*args: Any, **options: Any) -> Any:
+                coroutine = method(*args, **options)
+                self._calls[coroutine] = _forgotten(method.__name__, "await", 2)
+                return coroutine
+
+            return call
+
+        for name, _ in inspect.getmembers(type(target), inspect.iscoroutinefunction):
+            if not name.startswith("_"):
+                setattr(target, name, watched(getattr(target, name)))
+
+
+def _forgotten(name: str, keyword: str, depth: int) -> str:
+    caller = sys._getframe(depth)
+    return f"{name}() had no effect: it needs `{keyword}` ({caller.f_code.co_filename}:{caller.f_lineno})"
