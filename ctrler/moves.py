@@ -36,6 +36,8 @@ KEEP_S = 5.0
 """How long a group is asked to serve its old shards again. After this the change ends without its answer."""
 LOSS_S = 5.0
 """If an operator accepts the loss of writes, how long the target is still asked for its answer: once, for all its shards."""
+STAGED_S = 1.0
+"""How often a target is asked whether another command has finished the copy of a first shard."""
 
 
 class Mover:
@@ -111,15 +113,18 @@ class Mover:
 
     async def _create(self, calls: MoveCalls) -> None:
         position = self._probed.pop(calls.shard) if calls.shard in self._probed else await calls.probe()
-        if position is None:
-            return
-        try:
-            await calls.install(summary_without_source(self._change.config.num))
-        except CopyRefused:
-            # The probe raises if the target refuses the shard itself. Otherwise the target had rows under this number,
-            # as from `up --from`. A second INSTALL would put an empty shard in their place, so the shard is left to
-            # that command.
-            await calls.probe()
+        if position == b"":
+            try:
+                position = await calls.install(summary_without_source(self._change.config.num))
+            except CopyRefused:
+                position = await calls.probe()  # raises if the target refuses the shard itself
+        # The target has or had rows under this number. A refused INSTALL drops them, and a second one would put an empty
+        # shard in their place. So wait for the command that copies them.
+        while position is not None:
+            trouble = f"shard {calls.shard} is partly copied: if `shardkv up --from FOLDER` has ended, run it again"
+            await self._stored.record_install(calls.shard)
+            await calls.pause(STAGED_S, trouble)
+            position = await calls.probe()
 
     # --- a cancelled change ------------------------------------------------------------------------------------------
 

@@ -162,3 +162,34 @@ def test_a_position_or_summary_of_another_format_ends_the_move_with_one_line(fie
             await calls_to(other).freeze()
 
     trio.run(main)
+
+
+@pytest.mark.parametrize("probed_before", [False, True])
+def test_a_first_shard_with_staged_rows_has_not_moved_until_their_copy_is_installed(probed_before: bool) -> None:
+    async def body(world: SimWorld) -> None:
+        groups = [SimGroup(world, gid, 1, lambda: GroupMachine(1), level=LEVEL) for gid in (1, 2)]
+        for group in groups:
+            group.start()
+        rpc = world.net.rpc(world._host("controller"))
+        give, take = (GroupCaller(rpc, g._gid, g._addresses, rng=world.rng("clerk", g._gid)) for g in groups)
+        for command in (Install(0, 1, EMPTY_SUMMARY), *(Put(b"%d" % n, bytes(100)) for n in range(50))):
+            await give.command(encode_command(command), deadline_s=10.0)
+        creator, copier = (Mover(change(2), Alone(), lambda *step: None, world.now, page_bytes=1000) for _ in range(2))
+        if probed_before:
+            await creator.probe(Move(0, None, take))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(copier.move, Move(0, give, take))
+            await world._until(lambda: record_of(groups[1].peers[0]).rows > 0, 0.0005)
+            nursery.cancel_scope.cancel()
+
+        async def copy_again() -> None:
+            await trio.sleep(5)
+            await copier.move(Move(0, give, take))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(copy_again)
+            assert await creator.move(Move(0, None, take))
+            record = record_of(groups[1].peers[0])
+            assert (record.state, record.rows) == (State.SERVING, 50)
+
+    simulate(body, limit_s=60.0)
