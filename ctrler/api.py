@@ -24,16 +24,17 @@ The methods have the numbers 32 to 63. The controller that leads answers them.
     STANDING see `shardkv.peer.standing`
     REBUILD  [request, peers, [lost gid ...]]          [num]    `shardkv.ctrler.rebuild`
     REPAIRS  []                                        [[[kind, after, num, [gid ...], text] ...], [retired gid ...]]
-    RETIRE   [[gid ...], [[shard, num] ...]]           []       `shardkv.ctrler.recovery`, like the next two
+    RETIRE   [[gid ...], [[shard, num] ...], asked?]   []       `shardkv.ctrler.recovery`, like the next two
     RECOVER  [request, [gid ...], peers, highest, [[shard, gid] ...], text]    [num]    see `RecoveryOrder`
     PASS_ON  [gid, command]                            the group's reply
     OVERVIEW []                                        [due, source, peers, [gid ...]]    see `Overview`
 
-`peers` is [[gid, {peer name: address}] ...].
+`peers` is [[gid, {peer name: address}] ...], and `asked` is a `RecoveryRequest`.
 
 In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there},
 `steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since 0.7.0
 there are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count `fallbacks`.
+Since 0.8.0 there are `recoveries`, a list of `RecordedRecovery`.
 
 A `request` is a random id. It makes a change safe to repeat: the controllers answer with the recorded outcome. The
 reply MAYBE means "ask again". If a change waits for another one and its client disappears, or does not ask again in
@@ -196,6 +197,35 @@ class RecoveryOrder(NamedTuple):
     text: str
 
 
+class RecoveryRequest(NamedTuple):
+    """What `shardkv recover` was asked for. `id` is the request id of its change. `sources` has a digest of the contents and
+    a name for each copy, and `empty` says whether shards without a copy begin empty."""
+
+    id: bytes
+    lost: tuple[int, ...]
+    targets: tuple[int, ...]
+    sources: tuple[tuple[bytes, str], ...]
+    empty: bool
+
+    def same(self, other: RecoveryRequest) -> bool:
+        """Whether both ask for the same. Ids and names do not count."""
+        ours, theirs = ((one.lost, one.targets, dict(one.sources).keys(), one.empty) for one in (self, other))
+        return ours == theirs
+
+    def __str__(self) -> str:
+        names = " and ".join([*(name for _, name in self.sources), *["--empty"] * self.empty])
+        lost, targets = (" and ".join(map(str, gids)) for gids in (self.lost, self.targets))
+        return f"recovery of group {lost} from {names}" + f" to group {targets}" * bool(targets)
+
+
+class RecordedRecovery(NamedTuple):
+    """A stored request that was not cancelled. `num` is that of its change, or 0 if none was posted."""
+
+    asked: RecoveryRequest
+    num: int
+    done: bool
+
+
 class Overview(NamedTuple):
     """What the controllers know beside the configuration. `due` is what must come instead of a first change
     (`shardkv.ctrler.first_change`), and `source` names the backup if that is a restore. `peers` are those of the members, as
@@ -221,6 +251,22 @@ def checked_repair(value: Any) -> Repair:
     return Repair(
         _checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), _checked_text(text)
     )
+
+
+def checked_recovery_request(value: Any) -> RecoveryRequest:
+    """`value` as a `RecoveryRequest`."""
+    request, lost, targets, sources, empty = array(value, 5)
+    if not checked_request(request) or type(empty) is not bool:
+        raise CodecError(f"not the request of a recovery: {shown(value)}")
+    pairs = (array(pair, 2) for pair in array(sources))
+    named = tuple((checked_request(digest), _checked_text(name)) for digest, name in pairs)
+    return RecoveryRequest(request, tuple(checked_gids(lost)), tuple(map(checked_gid, array(targets))), named, empty)
+
+
+def _retirement(args: list[Any]) -> list[Any]:
+    """The groups, the moves that have arrived, and a `RecoveryRequest` or None."""
+    gids, arrived, *asked = array(args, 3 if args[2:] else 2)
+    return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
 
 
 def checked_peers(value: Any) -> dict[int, dict[str, str]]:
@@ -284,7 +330,7 @@ METHODS: Methods = {
     Control.TOKENS: Row(Role.ADMIN, Way.CONTROL, ignored),
     Control.GRANT: Row(Role.ADMIN, Way.CONTROL, lambda args: [checked_grant([*array(args, 3), 0])]),
     Control.WITHDRAW: Row(Role.ADMIN, Way.CONTROL, each(_token_name)),
-    Control.RETIRE: Row(Role.ADMIN, Way.CONTROL, each(checked_gids, checked_moves)),
+    Control.RETIRE: Row(Role.ADMIN, Way.CONTROL, _retirement),
     Control.PASS_ON: Row(Role.ADMIN, Way.CONTROL, each(checked_gid, typed(bytes, "a command"))),
     Control.REPORT: Row(Role.PEER, Way.CONTROL, each(checked_gid, checked_names)),
     Control.MEMBERS: Row(Role.PEER, Way.CONTROL, each(checked_gid, checked_names, list_of(_PEER), _PEER)),
@@ -354,6 +400,23 @@ def _status_of(reply: Reply) -> dict[str, Any]:
     if type(status) is not dict or any(type(status.get(key)) is not kind for key, kind in _STATUS_TYPES.items()):
         raise CodecError(f"not the status of the controllers: {shown(status)}")
     return status
+
+
+def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
+    """Those in a result of `ControllerClient.status`."""
+    rows = (array(row, 3) for row in array(status.get("recoveries", [])))
+    return [RecordedRecovery(checked_recovery_request(asked), num, done) for asked, num, done in rows]
+
+
+def _only_change(status: Mapping[str, Any]) -> bytes | int:
+    """What a cancel without a request means: the running change, or else the one unfinished recovery."""
+    if status["next"] != status["current"]:
+        return int(status["next"])
+    unfinished = [one.asked.id for one in recoveries_in(status) if not one.done]
+    if len(unfinished) != 1:
+        several = ", and several recoveries are unfinished: name a request that `shardkv ctrl status` shows"
+        raise Refused("no change runs" + several * bool(unfinished))
+    return unfinished[0]
 
 
 class ControllerClient:
@@ -469,13 +532,10 @@ class ControllerClient:
     ) -> int:
         """Cancel the running change, or the one of `request`, whether it runs or waits. Returns its number, 0 if it
         had not begun. It has ended when `status` says that no change runs. A change that has ended already stays as it
-        is. Raises `Refused` if there is no such change."""
+        is. An unfinished recovery counts as a change. Raises `Refused` if there is no such change."""
         wanted: bytes | int | None = request
         if wanted is None:  # name the change, or a repeat of this call could cancel the next one
-            status = await self.status(deadline_s=deadline_s)
-            if status["next"] == status["current"]:
-                raise Refused("no change runs")
-            wanted = status["next"]
+            wanted = _only_change(await self.status(deadline_s=deadline_s))
         return number_of(await self._call(Control.CANCEL, [wanted, accept_loss], 1, deadline_s))
 
     async def request_state(
@@ -566,15 +626,22 @@ async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE
     return Overview(_checked_text(due), _checked_text(source), checked_peers(peers), gids)
 
 
-async def retire(client: ControllerClient, gids: Sequence[int], arrived: Sequence[tuple[int, int]]) -> None:
+async def retire(
+    client: ControllerClient,
+    gids: Sequence[int],
+    arrived: Sequence[tuple[int, int]],
+    asked: RecoveryRequest | None = None,
+) -> None:
     """Give up groups forever (`shardkv.ctrler.recovery`). Raises `Refused` and `Unavailable`, and may be repeated."""
-    await client._call(Control.RETIRE, [list(gids), [list(move) for move in arrived]], 0, DEADLINE_S)
+    await client._call(
+        Control.RETIRE, [list(gids), [list(move) for move in arrived], *([asked] if asked else [])], 0, DEADLINE_S
+    )
 
 
-async def recover(client: ControllerClient, order: RecoveryOrder) -> int:
+async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes) -> int:
     """Ask for a recovery, and wait until it has ended. Returns the number of its configuration. Raises `Refused`."""
     held = [list(item) for item in sorted(order.held.items())]
-    args = [client.request_id(), list(order.lost), _peers(order.new_groups), order.highest, held, order.text]
+    args = [request, list(order.lost), _peers(order.new_groups), order.highest, held, order.text]
     return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
 
 

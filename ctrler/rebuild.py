@@ -80,6 +80,15 @@ async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
     return holdings_of(reply)
 
 
+async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
+    """Whether a group that is called lost answers, and has a copy of a shard."""
+    try:
+        found = await holdings(group, deadline_s)
+    except (Unavailable, Refused):
+        return False
+    return any(_has_copy(found, shard) for shard in found.shards)
+
+
 # --- who owns what ---------------------------------------------------------------------------------------------------
 
 
@@ -215,6 +224,8 @@ class Rebuild:
             )
             await controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
             found, decision = await self._survey(epoch)
+            # The surveys may have waited long, and may have found the addresses of a lost group.
+            await with_each(sorted(self._lost & self._groups().keys()), self._must_be_lost)
         lost = self._lost if decision.orphans else frozenset()
         # A recovery looks among the members for frozen copies of the shards that it brings back.
         orphans = set(decision.orphans)
@@ -248,13 +259,7 @@ class Rebuild:
 
     async def _must_be_lost(self, gid: int) -> None:
         """A group that works would go on taking writes, and a recovery would drop them."""
-        try:
-            found = await holdings(
-                self._controller.directory.group_at(gid, tuple(self._groups()[gid].values())), LOST_S
-            )
-        except (Unavailable, Refused):
-            return
-        if any(_has_copy(found, shard) for shard in found.shards):
+        if await has_shards(self._controller.directory.group_at(gid, tuple(self._groups()[gid].values()))):
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:

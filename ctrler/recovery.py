@@ -1,7 +1,8 @@
 """The controllers' part of `shardkv recover`: the shards of lost groups come back in other groups.
 
 1. **Retire** the lost groups. Clients no longer get their addresses, and their peers end when they call. A running change
-   that needs them is cancelled, and ends without them.
+   that needs them is cancelled, and ends without them. From level 8 on the same write stores the operator's request. Other
+   requests for these groups are refused from then on, unless this one is cancelled.
 2. **Post** a change in which they leave. It is a repair (`shardkv.ctrler.repairs`).
 3. The operator's program has the keys. It sends the commands of a move, and the controllers **pass them on**: only peers may
    move shards. The change ends when the new groups serve all of them.
@@ -17,7 +18,7 @@ from typing import Any
 
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import RecoveryOrder, Repair
+from shardkv.ctrler.api import RecordedRecovery, RecoveryOrder, RecoveryRequest, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
@@ -27,6 +28,7 @@ from shardkv.ctrler.upgrade import raise_group
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.protocol import Install, InstallChunk, Keep, ListShards, decode_command, encode_command
+from shardkv.raftlog import features
 from shardkv.replies import decode_reply
 from shardkv.shell import command
 
@@ -43,8 +45,37 @@ def need_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repa
         )
 
 
+class OtherRecovery(Refused):
+    """The request `first` was stored for one of the groups, and differs."""
+
+    def __init__(self, first: RecoveryRequest, *, done: bool = False) -> None:
+        cancel = command("shardkv ctrl cancel", first.id.hex())
+        state = f"is unfinished: run that one again, or first `{cancel}`"
+        if done:
+            state = "is done: `shardkv inspect lost` lists the writes that it lacks"
+        super().__init__(f"another request came first. The {first} {state}")
+        self.first = first
+
+
+async def recorded(controller: Controller) -> list[RecordedRecovery]:
+    """The stored requests that were not cancelled. The caller must have read the store just before."""
+    if not (requests := controller.repairs().asked):
+        return []
+    state, found = await controller.read_state(), []  # first: if a change ends now, its outcome is found
+    for asked in requests:
+        num = state.running.config.num if state.running and state.running.request == asked.id else 0
+        outcome = await controller.outcome_of(asked.id)
+        if outcome is None or not outcome.cancelled:
+            found.append(RecordedRecovery(asked, outcome.num if outcome else num, state.members.isdisjoint(asked.lost)))
+    return found
+
+
 async def retire(
-    controller: Controller, gids: Collection[int], arrived: frozenset[tuple[int, int]], level: int
+    controller: Controller,
+    gids: Collection[int],
+    arrived: frozenset[tuple[int, int]],
+    asked: RecoveryRequest | None,
+    level: int,
 ) -> None:
     """Step 1. For `arrived` see `Repairs`. It may be repeated. Raises `Refused`."""
     need_level(level, "a recovery")
@@ -52,8 +83,19 @@ async def retire(
     if not current.num:
         raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
     need_all_left_out(gids, current, controller.repairs())
+    if level < features.RECORDED_REQUESTS:
+        asked = None
+    if asked is not None:
+        await controller.replay(asked.id)  # raises if it was cancelled
+    cancelled = set(controller.repairs().asked) - {one.asked for one in await recorded(controller)}
 
     def add(repairs: Repairs) -> Repairs:
+        if asked is not None:
+            kept = tuple(one for one in repairs.asked if one not in cancelled)
+            first = next((one for one in kept if set(one.lost) & set(gids)), None)
+            if first is not None and not first.same(asked):
+                raise OtherRecovery(first, done=current.groups.keys().isdisjoint(first.lost))
+            repairs = repairs._replace(asked=kept if first else (*kept, asked))
         return repairs._replace(retired=repairs.retired.union(gids), arrived=repairs.arrived | arrived)
 
     await controller.change_repairs(add)
@@ -69,6 +111,9 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
     if not lost:
         return current.num
     async with controller.recording_refusal(request):
+        for one in await recorded(controller):
+            if one.asked.id != request and set(one.asked.lost) & set(lost):  # a command of an earlier release
+                raise OtherRecovery(one.asked)
         config = _without(current, lost, order, controller.repairs())
         for gid, addresses in order.new_groups.items():
             if gid not in current.groups:  # the operator's files may be older than what a member has reported

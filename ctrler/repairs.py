@@ -4,6 +4,9 @@ It is the record `repairs`, which exists only from level 4 on:
 
     [2, epoch, [gid ...], [[shard, num] ...], [[kind, after, num, [gid ...], text] ...]]
 
+From level 8 on, the requests of recoveries may follow: `[[request id, [lost gid ...], [target gid ...], [[digest, name] ...],
+empty] ...]`. Each excludes other requests for its groups, unless its outcome (`request/<hex id>`) says that it was cancelled.
+
 `shardkv.ctrler` defines the terms. The number of a repair may leave a gap in the history.
 
 **The rule**: a repair is in this record before it is posted, and leaves it before any other change is posted in its place.
@@ -17,13 +20,20 @@ from typing import NamedTuple
 
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_repair
+from shardkv.ctrler.api import (
+    RecoveryRequest,
+    Repair,
+    checked_gid,
+    checked_moves,
+    checked_recovery_request,
+    checked_repair,
+)
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
 from shardkv.errors import Refused
 from shardkv.limits import checked_int
 from shardkv.protocol import MAX_EPOCH, RaiseFloor, encode_command
-from shardkv.raftlog.codec import array, dumps
+from shardkv.raftlog.codec import array, dumps, loads_stored
 from shardkv.replies import decode_reply
 from shardkv.shard_copy import first_count
 from shardkv.shell import command
@@ -44,6 +54,7 @@ class Repairs(NamedTuple):
     retired: frozenset[int] = frozenset()
     arrived: frozenset[tuple[int, int]] = frozenset()
     made: tuple[Repair, ...] = ()
+    asked: tuple[RecoveryRequest, ...] = ()
 
     def of(self, num: int) -> Repair | None:
         """The repair with this number, if it is one."""
@@ -78,20 +89,23 @@ class Repairs(NamedTuple):
 
 def pack_repairs(repairs: Repairs) -> bytes:
     """The value of `repairs`."""
-    epoch, retired, arrived, made = repairs
-    return dumps([FORMAT, epoch, sorted(retired), sorted(arrived), [list(one) for one in made]])
+    epoch, retired, arrived, made, asked = repairs
+    return dumps(
+        [FORMAT, epoch, sorted(retired), sorted(arrived), [list(one) for one in made], *([asked] if asked else [])]
+    )
 
 
 def unpack_repairs(value: bytes | None) -> Repairs:
     """The inverse of `pack_repairs`; None stands for a missing record. Raises `CodecError`."""
     if value is None:
         return Repairs()
-    epoch, retired, arrived, made = unpack_record(value, 4)
+    epoch, retired, arrived, made, *asked = unpack_record(value, 5 if len(array(loads_stored(value))) == 6 else 4)
     return Repairs(
         checked_int(epoch, 0, MAX_EPOCH, "an epoch"),
         frozenset(map(checked_gid, array(retired))),
         checked_moves(arrived),
         tuple(map(checked_repair, array(made))),
+        tuple(map(checked_recovery_request, array(asked[0]))) if asked else (),
     )
 
 

@@ -46,7 +46,7 @@ from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, is_renewed, unpack_
 from shardkv.ctrler.groups import ANSWER_S
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
-from shardkv.ctrler.recovery import pass_on, recover, retire
+from shardkv.ctrler.recovery import pass_on, recorded, recover, retire
 from shardkv.ctrler.refusals import CANCELLED_EARLY
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.ctrler.tokens import change_tokens, read_tokens
@@ -119,6 +119,8 @@ class QueuedChange:
     def same(self, request: Call) -> bool:
         """Whether the request asks for this change."""
         first = self.requests[0]
+        if first.method == request.method == Control.RECOVER and request.args[0]:  # a rerun's order has a later time
+            return bool(first.args[0] == request.args[0])
         return bool(request.args[0]) and first.args == request.args and first.method == request.method
 
     def wanted(self) -> bool:
@@ -207,6 +209,8 @@ class ControllerService:
         self._running: QueuedChange | None = None
         self._cancelled: list[QueuedChange] = []
         """Changes that were cancelled before they began, while this is being recorded."""
+        self._dropping: list[bytes] = []
+        """The same for the stored requests of recoveries that nobody has asked to post."""
         self._wake = trio.Event()
         self._reported = trio.Event()
         """A group has reported its addresses while a change runs."""
@@ -364,7 +368,7 @@ class ControllerService:
             case Control.PASS_ON:
                 return await pass_on(self.controller, *args)
             case Control.RETIRE:
-                await retire(self.controller, args[0], args[1], self._level.committed())
+                await retire(self.controller, args[0], args[1], args[2], self._level.committed())
             case _:
                 return await self._answer_about_repairs(request.method, args)
         return [int(Code.OK)]
@@ -432,7 +436,14 @@ class ControllerService:
             return 0
         if any(known.requests[0].args[0] == wanted for known in self._known()):
             raise Maybe("the change is just beginning, or being cancelled; ask again")
-        raise Refused("no change of this request waits or runs")
+        if all(asked.id != wanted for asked in self.controller.repairs().asked):
+            raise Refused("no change of this request waits or runs")
+        self._dropping.append(wanted)
+        try:
+            await self.controller.refuse(wanted, CANCELLED_EARLY)
+        finally:
+            self._dropping.remove(wanted)
+        return 0
 
     async def _refuse(self, waiting: QueuedChange) -> None:
         """Cancel a change that has not begun. The outcome is recorded, since the client may ask the next leader."""
@@ -479,6 +490,7 @@ class ControllerService:
             ],
             "moved": [len(moved), sum(moved)],
             "fallbacks": status.fallbacks,
+            "recoveries": await recorded(self.controller),
             "waiting": [waiting.requests[0].args[0] for waiting in self._queue if waiting.wanted()],
         }
 
@@ -618,6 +630,8 @@ class ControllerService:
                 num = await rebuild.run(args[0], self._wall_ms())
                 await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
             case Control.RECOVER:
+                if args[0] in self._dropping:
+                    raise Maybe("the recovery is being cancelled; ask again")
                 num = await recover(self.controller, args[1], args[0], self._level.committed())
             case Control.INIT:
                 num = await self.controller.init_config(args[1], args[0])

@@ -95,6 +95,7 @@ class Peers:
             QUERY: [0, *encode_routing(self.routing)],
             Control.OVERVIEW: [0, self.due, "", [], []],
             Control.REPAIRS: [0, list(self.repairs), list(self.retired)],
+            Control.STATUS: [0, {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []}],
             Method.SCAN: [0, [], False],
         }[method]
 

@@ -74,6 +74,8 @@ async def recover(cluster, lost, sources, new=(), **options):
     def wall_ms():
         return SINCE_MS + int(trio.current_time() * 1000)
 
-    recovery = Recovery(cluster.controller_client(), lost, sources, wall_ms=wall_ms, **options)
+    recovery = Recovery(
+        cluster.controller_client(), lost, sources, targets=new, silence_s=0.05, wall_ms=wall_ms, **options
+    )
     plan = await recovery.plan()
     return plan and await recovery.carry_out(plan, {gid: addresses_of(cluster)[gid] for gid in new})

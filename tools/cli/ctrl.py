@@ -95,8 +95,11 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
     Example: shardkv ctrl status
     --json: current, next, cancelled, cleaned, trouble, steps [[shard, step, gid, age in seconds]], waiting [request],
     left {gid: shards that are still to be deleted there}, copies [[shard, phase, bytes copied, bytes]],
-    moved [shards, bytes], fallbacks (to a frozen copy, since this controller started).
+    moved [shards, bytes], fallbacks (to a frozen copy, since this controller started),
+    recoveries [[[request, lost gids, target gids, [[digest, name] of each copy], empty], num, done]].
     """
+    from shardkv.ctrler.api import recoveries_in
+
     limit = deadline or QUERY_DEADLINE_S
 
     async def work(client: ControllerClient) -> tuple[dict[str, Any], Collection[int]]:
@@ -122,6 +125,8 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
         click.echo(f"  trouble: {for_this_cluster(found['trouble'])}")
     for request in found["waiting"]:
         click.echo(f"  request {request.hex()} waits")
+    for asked, _, done in recoveries_in(found):
+        click.echo(f"  request {asked.id.hex()} is {'done' if done else 'unfinished'}: {asked}")
     for gid, count in found["left"].items():
         hint = "" if int(gid) in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
         what = "cleaned up there" if int(gid) in members else "deleted there"
@@ -323,6 +328,8 @@ def cancel(
     Shards that have not moved yet stay at their old group. Shards that the new group already serves stay there. If a
     group does not answer, it is not known whether it serves a shard, and the change waits for it. If the group never
     comes back, --accept-loss ends the change. Writes that only this group had are lost, so stop its peers first.
+
+    An unfinished recovery can be cancelled at every stage. Its groups stay retired, and wait for another recovery.
 
     \b
     Examples: shardkv ctrl cancel

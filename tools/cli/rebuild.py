@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 REBUILD_DEADLINE_S = 60.0
 ANSWER_S = 10.0
+MAY_CONTINUE = "the controllers may still finish the rebuild. If `shardkv status` still asks for one, run it again"
 
 LOST_WITH_THEM = (
     "Lost with the old controllers: the history of the configurations, changes that were not finished, and all tokens "
@@ -64,7 +65,9 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
 
     groups = {} if connect is not None else run(lambda: _prepare(folder))
     known = known_peers(folder, connect)
-    config, made, retired = with_cluster(known, lambda cluster: _rebuild(cluster.controllers, groups, lost, deadline))
+    config, made, retired = with_cluster(
+        known, lambda cluster: _rebuild(cluster.controllers, groups, lost, deadline), blocks=False
+    )
     if connect is None:
         note_repair(folder, retired)
     if as_json:
@@ -91,8 +94,13 @@ async def _prepare(folder: Path) -> Addresses:
     cluster = LocalCluster(folder, tell)
     await refuse_copy(cluster)
     refuse_half_restored(cluster.manifest)
+
+    async def still_lost() -> None:
+        if not are_lost(cluster):
+            fail("another command has just renewed the controllers: run this again", UNREACHABLE)
+
     if are_lost(cluster):
-        await renew_controllers(cluster)
+        await renew_controllers(cluster, last_check=still_lost)
     elif cluster.manifest.local and cluster.running():
         with cluster.locked(there=True):
             await start_controllers(cluster)
@@ -122,7 +130,9 @@ async def _rebuild(
         short = f" with a longer --deadline, since an unreachable group is named after {GROUP_S:g} s" * (
             limit < 2 * GROUP_S
         )
-        raise Maybe(f"the rebuild did not end in {limit:g} s: run it again{short}") from late
+        raise Maybe(f"the rebuild did not end in {limit:g} s: {MAY_CONTINUE}{short}") from late
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt(MAY_CONTINUE) from None
     made, retired = await api.repairs(client)
     return await client.query(num), next(one for one in made if one.num == num), retired
 
@@ -156,10 +166,15 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     new = checked_addresses("--ctrl", ",".join(addresses)) if addresses else ()
     cluster = LocalCluster(folder, tell)
     need_original(folder)
-    run(lambda: refuse_if_working(cluster.manifest))
-    click.echo(LOST_WITH_THEM, err=True)
-    confirm("Give up the old controllers?", yes=yes)
-    files = run(lambda: renew_controllers(cluster, new))
+    if not yes:
+        run(lambda: refuse_if_working(cluster.manifest))
+    confirm(f"{LOST_WITH_THEM}\nGive up the old controllers?", yes=yes)
+    try:
+        files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_working(cluster.manifest)))
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt("the renewal may be half done, and does not continue: run it again") from None
+    if yes:
+        click.echo(LOST_WITH_THEM, err=True)
     if as_json:
         put_out({"files": [str(file) for file in files]})
         return

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from contextlib import ExitStack
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.config import MAX_GID
+from shardkv.errors import Maybe, Unavailable, leaves
 from shardkv.tools.cli.common import (
     client_options,
     confirm,
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from shardkv.ctrler.api import Addresses
     from shardkv.tools.cluster.files.settings import Manifest
     from shardkv.tools.cluster.remote.running import RunningCluster
-    from shardkv.tools.recovery.recovery import Plan
+    from shardkv.tools.recovery.recovery import Plan, Recovery
 
 GID = click.IntRange(1, MAX_GID)
 END_S = 2.0
@@ -70,7 +71,8 @@ def recover(
 
     Stop all peers of these groups first. The command lists what may be lost and asks for confirmation. It then retires
     the groups permanently, and other groups serve their shards. A surviving directory is never modified. The command
-    fails if it makes no progress for --deadline seconds.
+    fails if it makes no progress for --deadline seconds. Once it has begun, a request with other copies or targets is
+    refused, unless `shardkv ctrl cancel` has ended the first.
 
     \b
     Examples: shardkv recover 2 --from shardkv-data/server-2-0
@@ -115,6 +117,7 @@ async def _recover(order: _Order, remote: RunningCluster, stack: ExitStack) -> t
     from shardkv.ctrler import api
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.files.settings import need_manifest
+    from shardkv.tools.inspect.stopped import check_all
     from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
     from shardkv.tools.recovery.recovery import DEADLINE_S, Recovery
 
@@ -126,15 +129,43 @@ async def _recover(order: _Order, remote: RunningCluster, stack: ExitStack) -> t
     cluster = Cluster(await api.cluster_id(client), len(routing.current.shards), order.lost)
     sources = open_sources(stack, order.paths, cluster, wall_ms)
     deadline_s = order.deadline or DEADLINE_S
-    recovery = Recovery(client, order.lost, sources, empty=order.empty, deadline_s=deadline_s, tell=tell)
+    recovery = Recovery(
+        client, order.lost, sources, empty=order.empty, targets=order.targets, deadline_s=deadline_s, tell=tell
+    )
     plan = await recovery.plan()
     if plan is None:
+        click.echo("This recovery is done already.", err=True)
         return await client.query(), []
     if plan.posted is None:
         _check_targets(order, routing, manifest, (await api.repairs(client))[1])
-    losses = _ask(order, plan, list(newer_copies(order.paths, order.folder, cluster, plan.changes)))
-    new_groups = {} if plan.posted is not None else await _targets(order, routing)
-    return await recovery.carry_out(plan, new_groups), losses
+    warnings = list(newer_copies(order.paths, order.folder, cluster, plan.changes))
+
+    async def last_check() -> None:
+        for warning in newer_copies(order.paths, order.folder, cluster, plan.changes):
+            if warning not in warnings:
+                fail(f"no group was given up, because the copies have changed meanwhile: {warning}", USAGE)
+        await _require_stopped(remote, await client.routing(), order.lost)
+        check_all()
+
+    with _telling_stage(recovery):
+        losses = _ask(order, plan, warnings)
+        check_all()  # a survivor that has run meanwhile must not be read any more
+        new_groups = {} if plan.posted is not None else await _targets(order, routing)
+        return await recovery.carry_out(plan, new_groups, last_check), losses
+
+
+@contextmanager
+def _telling_stage(recovery: Recovery) -> Iterator[None]:
+    """At a deadline or Ctrl-C, say how far the recovery has come."""
+    try:
+        yield
+    except (Maybe, Unavailable, KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: it goes on, with a text
+        stage = f"{recovery.stage or 'this run has given up no group'}: see `shardkv ctrl status`"
+        if isinstance(cause := leaves(error)[0], KeyboardInterrupt):
+            raise KeyboardInterrupt(stage) from None
+        if isinstance(cause, Maybe | Unavailable):
+            raise (Maybe if isinstance(cause, Maybe) else Unavailable)(f"{cause}; {stage}") from error
+        raise
 
 
 async def _require_stopped(remote: RunningCluster, routing: Routing, lost: Collection[int]) -> None:

@@ -55,6 +55,11 @@ def may_have(text: str, shard: int) -> bool:
     return any(one["more"] or str(shard) in one["shards"].split(", ") for one in _PART.finditer(text))
 
 
+def named_in(text: str) -> list[int]:
+    """The shards whose sources the text names."""
+    return [int(shard) for one in _PART.finditer(text) for shard in one["shards"].split(", ")]
+
+
 def source_of(text: str, shard: int) -> Taken | None:
     """None if the shard was not recovered, or came from a living group."""
     found = next((one for one in _PART.finditer(text) if str(shard) in one["shards"].split(", ")), None)

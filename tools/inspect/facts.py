@@ -9,6 +9,7 @@ from typing import IO, Literal, NamedTuple
 
 from shardkv.places import peer_name
 from shardkv.raftlog.types import ZERO, LogId
+from shardkv.tools.cluster.remote.unfinished import BegunRecovery
 from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.words import Row
@@ -76,6 +77,7 @@ class Stage(NamedTuple):
     """The group of each shard in the current configuration."""
     accepts_loss: bool = False
     """Whether the last change was cancelled with `--accept-loss`."""
+    recoveries: tuple[BegunRecovery, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from shardkv.ctrler.rebuild import listed
 from shardkv.machine.shards import State, brought_by
 from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.places import peer_name, split_name
-from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.storage import read_boot, read_clock, read_time
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.shard_copy import first_count
@@ -46,7 +47,8 @@ class ShardCopy(NamedTuple):
 @dataclass(frozen=True)
 class Source:
     """Where shards can come from. `name` and `loss` are for people: what it is, and what it may lack. `highest` is the
-    highest number of a change that it shows. `keys` reads and checks some of its shards.
+    highest number of a change that it shows. `keys` reads and checks some of its shards. `digest` identifies its
+    contents, wherever they are stored.
 
     A survivor also has the group and the position of its last entry.
     """
@@ -56,6 +58,7 @@ class Source:
     shards: Mapping[int, ShardCopy]
     highest: int
     keys: Callable[[Collection[int]], OldShards]
+    digest: bytes = b""
     gid: int = 0
     last: LogId = ZERO
 
@@ -81,6 +84,7 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
         if record.state in (State.SERVING, State.FROZEN)
     }
     name = peer_name(gid, peer)
+    contents = [[shard, *copy, records[shard].hash.to_bytes(16, "big")] for shard, copy in shards.items()]
     when = f", whose last entry is from {utc_text(time_ms)}" if time_ms else ""
     return Source(
         peer_source(gid, peer, player.at),
@@ -88,6 +92,7 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
         shards,
         max(max(record.num, number_in(record.changes)) for record in records.values()),
         lambda wanted: _checked(keys, wanted, len(records), name),
+        blake2b(dumps([gid, contents]), digest_size=16).digest(),
         gid,
         player.at,
     )
@@ -185,4 +190,5 @@ def _backup(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[]
         {shard: ShardCopy(changes[shard] if own else -1) for shard in shards},
         max(header.num, number_in(totals.changes)),
         keys,
+        totals.digest,
     )

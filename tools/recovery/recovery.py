@@ -1,12 +1,13 @@
 """One recovery, from the operator's side: choose the last copy of each shard, retire the lost groups, and copy.
 
 **The rule**: `plan` changes nothing. `carry_out` keeps nothing of its own: after an interruption, a new plan goes on with the
-shards that are not served yet.
+shards that are not served yet. It goes on only with its own request: that is the stored one, or without a record the one
+whose sources the history names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,21 +19,23 @@ from shardkv.client.router import Routing
 from shardkv.codes import Code, error
 from shardkv.config import ShardConfig
 from shardkv.ctrler import api
-from shardkv.ctrler.api import Addresses, ControllerClient, RecoveryOrder
+from shardkv.ctrler.api import Addresses, ControllerClient, RecordedRecovery, RecoveryOrder, RecoveryRequest, Repair
 from shardkv.ctrler.config_store import Change
+from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
-from shardkv.ctrler.rebuild import holdings, listed, need_level
-from shardkv.ctrler.recovery import need_all_left_out
+from shardkv.ctrler.rebuild import LOST_S, has_shards, holdings, listed, need_level
+from shardkv.ctrler.recovery import OtherRecovery, need_all_left_out
 from shardkv.ctrler.repairs import RECOVERY, Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms
+from shardkv.raftlog import features
 from shardkv.replies import Holdings
 from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, number_for
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
-from shardkv.tools.common.recovery_text import NO_COPY, part
+from shardkv.tools.common.recovery_text import NO_COPY, named_in, part, source_of
 from shardkv.tools.recovery.copies import ShardCopy, Source, number_in
 
 DEADLINE_S = 60.0
@@ -79,6 +82,13 @@ class Plan:
             found.append((part(shards, f"group {gid}"), "writes since they began to move away from it"))
         return found
 
+    def require_within(self, agreed: Plan) -> None:
+        """Raise `Refused` if this plan may lose something that the operator has not `agreed` to."""
+        kept = {} if self.posted else self.held | self.back  # once it runs, `held` also has what is copied
+        same = all(agreed.sources.get(shard) is source for shard, source in self.sources.items())
+        if not same or not kept.items() <= (agreed.held | agreed.back).items():
+            raise Refused("the shards of the lost groups have changed meanwhile: run this again")
+
 
 class _Relayed:
     """A `ShardGroup` whose commands the controllers pass on."""
@@ -102,7 +112,8 @@ class _Relayed:
 
 
 class Recovery:
-    """The recovery of the groups `lost`. Shards that none of the `sources` has begin `empty`, or stop it."""
+    """The recovery of the groups `lost`. Shards that none of the `sources` has begin `empty`, or stop it. `targets` are
+    the groups that the operator has named to get the shards. A lost group gets `silence_s` to show that it is back."""
 
     def __init__(
         self,
@@ -111,6 +122,8 @@ class Recovery:
         sources: Sequence[Source],
         *,
         empty: bool = False,
+        targets: Collection[int] = (),
+        silence_s: float = LOST_S,
         deadline_s: float = DEADLINE_S,
         tell: Callable[[str], None] = lambda line: None,
         wall_ms: Callable[[], int] = wall_ms,
@@ -119,7 +132,15 @@ class Recovery:
         self._client = client
         self._lost = sorted(set(lost))
         self._sources = sources
-        self._empty = empty
+        named = tuple((source.digest, source.name) for source in sources)
+        self._asked = RecoveryRequest(b"", tuple(self._lost), tuple(sorted(targets)), named, empty)
+        """It has an id once it is sent to be stored."""
+        self._recorded: RecordedRecovery | None = None
+        self._since = 0
+        """The first change that the first plan has not seen the end of."""
+        self.stage = ""
+        """What holds if it stops now, for people. Empty while it has changed nothing."""
+        self._silence_s = silence_s
         self._deadline_s = deadline_s
         self._tell = tell
         self._num = 0
@@ -129,7 +150,7 @@ class Recovery:
     # --- to plan -----------------------------------------------------------------------------------------------------
 
     async def plan(self) -> Plan | None:
-        """None if these groups have been recovered already. Raises `Refused`, `Unavailable`."""
+        """None if this request has recovered the groups already. Raises `Refused`, `Unavailable`."""
         client, lost = self._client, set(self._lost)
         need_level(await api.cluster_level(client), "a recovery")
         routing = await client.routing()
@@ -139,7 +160,11 @@ class Recovery:
             raise Refused("the controllers have no configuration: run `shardkv ctrl rebuild` first")
         if strangers := lost - routing.addresses.keys() - retired:
             raise NoMember(min(strangers))
-        if not lost & routing.addresses.keys():
+        self._since = self._since or current.num + 1
+        done = not lost & routing.addresses.keys()
+        if lost & retired:
+            await self._require_own(made, done=done)
+        if done:
             return None
         plan, repairs = Plan(), Repairs(retired=frozenset(retired), made=tuple(made))
         need_all_left_out(lost, current, repairs)
@@ -161,6 +186,31 @@ class Recovery:
             # One margin less than a restore skips, so that a later restore is above this recovery.
             plan.highest = number_for(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - MARGIN
         return plan
+
+    async def _require_own(self, made: Sequence[Repair], *, done: bool) -> None:
+        """Raise `Refused` if another request recovers one of the groups or has done so, or if this one was cancelled."""
+        lost = set(self._lost)
+        found = [one for one in api.recoveries_in(await self._client.status()) if lost & set(one.asked.lost)]
+        for one in found:
+            targets = self._asked.targets or (one.asked.targets if one.num else ())  # a posted change has them
+            if not one.asked.same(self._asked._replace(targets=targets)):
+                raise OtherRecovery(one.asked, done=one.done)
+        ids = [one.asked.id for one in found]
+        if (self._asked.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):
+            raise Refused(f"this recovery was cancelled: {listed('group', lost)} must be recovered again")
+        self._recorded = found[0] if found else None
+        repairs = [one for one in made if one.kind == RECOVERY and lost & set(one.lost)]
+        for repair in repairs:
+            matters = repair.num >= self._since or (done and repair is repairs[-1])
+            if matters and not (found and found[0].num == repair.num) and not self._has_sources_of(repair.text):
+                advice = ". If it is unfinished, run that one again, or first `shardkv ctrl cancel`" * (not done)
+                raise Refused(f"another request came first. Change {repair.num} is the {repair.text}{advice}")
+
+    def _has_sources_of(self, text: str) -> bool:
+        """Whether this request would take each shard that a `Repair` names from the same copy."""
+        if len(text) >= api.TEXT_MAX:  # its last part may be cut off
+            text = text.rpartition(";")[0]
+        return all(source_of(text, n) == source_of(part([n], self._best(n).name), n) for n in named_in(text))
 
     def _follow_moves(
         self, plan: Plan, current: ShardConfig, following: ShardConfig, members: dict[int, Holdings]
@@ -188,17 +238,20 @@ class Recovery:
                 raise Unavailable(f"group {gid} does not answer either: start it, or name it as lost, too") from silence
         return found
 
+    def _best(self, shard: int) -> Source:
+        offers = [source for source in self._sources if shard in source.shards]
+        return max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY)
+
     def _choose(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
         records = [record for found in members.values() for record in found.shards.values()]
         plan.highest = max([0, *(one.highest for one in self._sources), *(number_in(one.changes) for one in records)])
         missing = []
         for shard in shards:
-            offers = [source for source in self._sources if shard in source.shards]
-            best = max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY)
+            best = self._best(shard)
             holder, changes = _holder(shard, members, plan.posted)
             if holder and (plan.posted is not None or changes > best.shards.get(shard, ShardCopy(-1)).changes):
                 plan.held[shard], plan.changes[shard] = holder, changes
-            elif offers or self._empty:
+            elif best is not EMPTY or self._asked.empty:
                 plan.sources[shard], plan.changes[shard] = best, best.shards.get(shard, ShardCopy(0)).changes
             else:
                 missing.append(shard)
@@ -207,36 +260,65 @@ class Recovery:
 
     # --- to carry it out ---------------------------------------------------------------------------------------------
 
-    async def carry_out(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
-        """Do what the operator has agreed to. The shards go to `new_groups`, or without any to the other members. Returns the
-        configuration afterwards. Raises `Refused`, `Unavailable`, `Maybe`, and as `Source.keys`."""
+    async def carry_out(
+        self, plan: Plan, new_groups: Addresses, last_check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    ) -> ShardConfig:
+        """Do what the operator has agreed to. The shards go to `new_groups`, or without any to the other members.
+        `last_check` may raise just before the groups are retired. Returns the configuration afterwards. Raises `Refused`,
+        `Unavailable`, `Maybe`, and as `Source.keys`."""
         self._tell("checking the keys")
         keys: dict[int, OldShards] = {}
         for source, shards in plan.by_source():
             keys |= dict.fromkeys(shards, source.keys(shards))
-        config = plan.posted
+        config, lost = plan.posted, listed("group", self._lost)
         if config is None:
-            await api.retire(self._client, self._lost, plan.arrived)
+            await self._retire(plan, last_check)
+        self.stage = f"the controllers have given up {lost}, and no shard is copied until this command is run again"
+        if config is None:
             plan = await self._plan_again(plan)
             config = plan.posted or await self._post(plan, new_groups)
+        if self._asked.targets and (others := {config.shards[n] for n in plan.sources} - set(self._asked.targets)):
+            raise Refused(
+                f"another request came first. Change {config.num} gives the shards to {listed('group', others)}"
+            )
         self._num = config.num
         waiting = (await self._client.query()).num < config.num
         with suppress(ChangeOver):
             for shard in sorted(plan.sources) if waiting else ():
                 await self._copy(shard, keys[shard], config)
-        current = (
-            await self._wait(lambda routing: routing.current.num >= config.num, "the change has not ended")
-        ).current
-        if left := current.groups.keys() & self._lost:
+        routing = await self._wait(lambda now: now.current.num >= config.num, "the change has not ended")
+        # Not the current one: after a cancel, another request may have recovered the groups.
+        if left := (await self._client.query(config.num)).groups.keys() & self._lost:
             raise Refused(f"change {config.num} was cancelled: {listed('group', left)} must be recovered again")
-        return current
+        return routing.current
+
+    async def _retire(self, agreed: Plan, last_check: Callable[[], Awaitable[None]]) -> None:
+        """The first step that cannot be undone. The question and the reading of the keys may have taken hours."""
+        await with_each(self._lost, self._require_silent)
+        level = await api.cluster_level(self._client)
+        if (plan := await self.plan()) is None or plan.posted:
+            return
+        plan.require_within(agreed)
+        await last_check()
+        if level >= features.RECORDED_REQUESTS:
+            self._asked = self._asked._replace(id=self._request_id())
+        self.stage = f"it is not known whether this run has given up {listed('group', self._lost)}"
+        await api.retire(self._client, self._lost, plan.arrived, self._asked if self._asked.id else None)
+
+    def _request_id(self) -> bytes:
+        return self._recorded.asked.id if self._recorded else self._client.request_id()
+
+    async def _require_silent(self, gid: int) -> None:
+        """The controllers ask: they may reach a group that the operator's machine does not."""
+        if await has_shards(_Relayed(self._client, gid), self._silence_s):
+            raise Refused(f"group {gid} answers, and has shards, so it was not given up: see `shardkv status`")
 
     async def _wait(self, holds: Callable[[Routing], bool], what: str) -> Routing:
         with trio.move_on_after(self._deadline_s):
             while not holds(routing := await self._client.routing(deadline_s=None)):
                 await trio.sleep(LOOK_S)
             return routing
-        raise Maybe(f"{what} after {self._deadline_s:g} s: see `shardkv ctrl status`, and run this again")
+        raise Maybe(f"{what} after {self._deadline_s:g} s")
 
     async def _plan_again(self, agreed: Plan) -> Plan:
         """The plan when the running change has ended. It may have taken shards from the lost groups, or left them some.
@@ -248,9 +330,7 @@ class Recovery:
         if routing.next is not None and plan.posted is None:
             await self._wait(lambda now: now.current.num > routing.current.num, runs)
             plan = await self.plan() or Plan()
-        known = agreed.held.items() | {(shard, id(source)) for shard, source in agreed.sources.items()}
-        if not plan.held.items() | {(shard, id(source)) for shard, source in plan.sources.items()} <= known:
-            raise Refused("the shards of the lost groups have changed meanwhile: run this again")
+        plan.require_within(agreed)
         return plan
 
     async def _post(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
@@ -259,11 +339,12 @@ class Recovery:
         order = RecoveryOrder(self._lost, new_groups, plan.highest, plan.held, text)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(api.recover, self._client, order)
+                nursery.start_soon(api.recover, self._client, order, self._request_id())
                 config = await self._posted()
                 nursery.cancel_scope.cancel()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
+        await self._require_own((await api.repairs(self._client))[0], done=False)
         return config
 
     async def _posted(self) -> ShardConfig:

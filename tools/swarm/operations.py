@@ -19,6 +19,7 @@ import trio
 
 from shardkv.client.router import FRESH_S, Routing
 from shardkv.ctrler import api
+from shardkv.ctrler.recovery import OtherRecovery
 from shardkv.ctrler.refusals import says_silent
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.tools.recovery.copies import Source
@@ -234,12 +235,18 @@ class Operations:
             others = routing.current.groups.keys() - site.lost
             to = [gid for gid in site.living() if gid not in routing.current.groups][:1]
             copies = [self._copies[gid] for gid in lost]
-            recovery = Recovery(site.control(), lost, copies, wall_ms=partial(self._world._wall_ms, "operator"))
+            recovery = Recovery(
+                site.control(), lost, copies, silence_s=0.1, wall_ms=partial(self._world._wall_ms, "operator")
+            )
             with trio.move_on_after(rng.choice((rng.uniform(0, 1), 60.0))), suppress(Maybe, Unavailable):
                 try:
                     if (plan := await recovery.plan()) is not None:
                         await recovery.carry_out(plan, site.addresses(to if not others or rng.random() < 0.5 else []))
                         self._nemesis.happened("operations: a group is recovered")
+                except OtherRecovery as other:  # right only if a lost group has joined or left meanwhile
+                    if list(other.first.lost) == lost:
+                        raise OperationBroken(f"the rerun of a recovery is refused: {other}") from other
+                    await site.control().cancel(other.first.id)
                 except Refused as refusal:
                     if isinstance(refusal, NoMember):  # right only if that group's leave has ended meanwhile
                         is_right = refusal.gid not in self._lost_in(await site.control().routing())

@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
+from functools import partial
 from random import Random
 
 import pytest
@@ -29,6 +31,26 @@ async def cli(cluster, *words, code=0, typed=b"", program=("-m", "shardkv")):
     )
     assert done.returncode == code, done.stdout.decode()
     return done.stdout.decode()
+
+
+async def during_the_question(cluster, meanwhile, *words, code):
+    """Answer yes after `meanwhile(process)`. Returns what the command says then."""
+    environment = {**child_environment(), "SHARDKV_DIR": str(cluster.folder)}
+    program = "import runpy, signal; signal.signal(2, signal.default_int_handler); runpy.run_module('shardkv', {}, '__main__')"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    run = partial(
+        trio.run_process, [sys.executable, "-c", program, *map(str, words)], env=environment, check=False, **pipes
+    )
+    async with trio.open_nursery() as nursery:
+        process, said = await nursery.start(run), b""
+        async with process.stdin, process.stdout:
+            async for more in process.stdout:
+                if (said := said + more).endswith(b"Type yes: "):
+                    await meanwhile(process)
+                    if process.returncode is None:
+                        await process.stdin.send_all(b"yes\n")
+    assert process.returncode == code, said.decode()
+    return said.decode().partition("Type yes: ")[2]
 
 
 async def kill_minorities(cluster, gids, rng):
@@ -153,7 +175,9 @@ async def test_wrong_ways_are_refused_and_a_killed_recovery_goes_on(tmp_path):
         recover = ("recover", 2, "--from", tmp_path / "backup", "--yes")
         await cli(cluster, *recover, code=-9, program=("-c", KILLED_AFTER_ONE_SHARD))
         assert "`shardkv recover` copies the shards" in await cli(cluster, "ctrl", "status")
-        await cli(cluster, *recover)
+        assert "The recovery of group 2 from the backup of" in " ".join((await cli(cluster, "status", code=1)).split())
+        assert "another request came first" in await cli(cluster, "recover", 2, "--empty", "--yes", code=2)
+        await cli(cluster, "recover", 2, "--from", (tmp_path / "backup").rename(tmp_path / "moved"), "--yes")
         assert await values(cluster) == keys
         await cli(cluster, "status")
         await cluster.down()
@@ -161,3 +185,35 @@ async def test_wrong_ways_are_refused_and_a_killed_recovery_goes_on(tmp_path):
         shutil.rmtree(folder / "server-0-0")
         shutil.copytree(tmp_path / "before", folder / "server-0-0")
         assert "older than the last rebuild" in await cli(cluster, "inspect", folder, code=1)
+
+
+async def test_commands_check_again_after_their_question(tmp_path):
+    async with running(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=2)) as cluster:
+        keys = {b"k%d" % number: number for number in range(10)}
+
+        async def start_and_write(name):
+            await cluster.start(name)
+            async with clients(cluster) as (kv, _, _):
+                await kv.put_many({key: b"%d" % number for key, number in keys.items()}, check=True)
+
+        async def come_and_go(process):
+            await start_and_write("server-2-0")
+            await cluster.kill("server-2-0")
+
+        async def interrupt(process):
+            process.send_signal(signal.SIGINT)
+            await process.wait()
+
+        await cluster.kill("server-0-0")
+        said = await during_the_question(cluster, lambda _: start_and_write("server-0-0"), "ctrl", "renew", code=2)
+        assert "the controllers work" in said
+        await cluster.kill("server-2-0")
+        survivor = cluster.folder / "server-2-0"
+        for meanwhile, source, code, words in (
+            (come_and_go, shutil.copytree(survivor, tmp_path / "copies" / "server-2-0"), 2, "has a NEWER copy"),
+            (come_and_go, survivor, 3, "its peer has started"),
+            (interrupt, survivor, 130, "has given up no group"),
+        ):
+            assert words in await during_the_question(cluster, meanwhile, "recover", 2, "--from", source, code=code)
+        await cluster.start("server-2-0")
+        assert await values(cluster) == keys

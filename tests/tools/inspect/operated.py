@@ -322,7 +322,7 @@ class _Operator:
         site.lost.add(group._gid)
         members = (await site.control().query()).groups.keys() - site.lost
         to = [site.add_group()] if not members or self.rng.random() < 0.3 else []
-        recovery = Recovery(site.control(), [group._gid], [source], wall_ms=self.wall_ms)
+        recovery = Recovery(site.control(), [group._gid], [source], targets=to, silence_s=0.01, wall_ms=self.wall_ms)
         plan = await recovery.plan()
         await self.until_killed(killed, 0.25, partial(recovery.carry_out, plan, site.addresses(to)))
         await trio.sleep(REST_S * killed)

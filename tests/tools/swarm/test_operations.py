@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.tools.recovery.recovery import NoMember, Recovery
+from shardkv.tools.recovery.recovery import EMPTY, NoMember, Recovery
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.nemesis import Nemesis
@@ -58,7 +58,7 @@ async def test_a_recovery_may_be_refused_only_for_the_group_that_has_just_left(r
         lost={2, 3}, living=lambda: [1], control=lambda: SimpleNamespace(routing=routing)
     )
     operations._rng, operations._world = Random(0), SimpleNamespace(_wall_ms=lambda host: 0)
-    operations._copies = dict.fromkeys((2, 3))
+    operations._copies = dict.fromkeys((2, 3), EMPTY)
     if refused == 2:
         await operations._recover()
         assert plans == [[2, 3], [3]]

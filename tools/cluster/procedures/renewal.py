@@ -8,7 +8,7 @@ They keep their names, and get greater incarnations. So they refuse the Raft mes
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -79,10 +79,16 @@ async def refuse_if_working(manifest: Manifest) -> None:
         )
 
 
-async def renew_controllers(cluster: LocalCluster, addresses: Sequence[str] = ()) -> list[Path]:
+async def renew_controllers(
+    cluster: LocalCluster,
+    addresses: Sequence[str] = (),
+    last_check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+) -> list[Path]:
     """Make new controllers, at these `addresses` or at the old ones. In a cluster of `up` they run afterwards. Otherwise the
-    result has the settings files that were changed. Raises `ClusterError` and `SettingsError`."""
+    result has the settings files that were changed. `last_check` runs under the directory's lock, before anything is
+    changed. Raises `ClusterError` and `SettingsError`."""
     with cluster.locked(there=True):
+        await last_check()
         manifest = cluster.manifest
         if not manifest.local:
             return await _renew_files(cluster.folder, manifest, tuple(addresses))

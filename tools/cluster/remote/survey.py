@@ -26,7 +26,7 @@ from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group
 from shardkv.tools.cluster.remote.peer_calls import PROBE_S, running, state_word
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_S, Told, told_by
-from shardkv.tools.cluster.remote.unfinished import Situation, Step, unfinished
+from shardkv.tools.cluster.remote.unfinished import BegunRecovery, Situation, Step, unfinished
 
 AGAIN_S = 0.1
 """The first pause between two rounds. Each further one is twice as long, up to half of `PROBE_S`."""
@@ -94,6 +94,7 @@ async def _read_shards(rpc: RpcClient, controllers: Sequence[str], health: Healt
 async def _with_told(situation: Situation, told: Told) -> Situation:
     """Add what the controllers know. Raises `Unavailable`."""
     made, retired = await api.repairs(told.client, ROUTING_S)
+    status = await told.client.status(deadline_s=ROUTING_S) if retired & told.routing.addresses.keys() else {}
     return replace(
         situation,
         num=told.routing.current.num,
@@ -101,6 +102,7 @@ async def _with_told(situation: Situation, told: Told) -> Situation:
         members=frozenset(told.routing.addresses),
         left_out=Repairs(made=tuple(made)).left_out,
         retired=frozenset(retired),
+        recoveries=[BegunRecovery.of(one.asked) for one in api.recoveries_in(status) if not one.done],
         nameless=told.overview.nameless,
     )
 

@@ -11,13 +11,32 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.places import settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
 
+if TYPE_CHECKING:
+    from shardkv.ctrler.api import RecoveryRequest
+
 NEW_ADDRESS = "HOST:PORT"
+
+
+class BegunRecovery(NamedTuple):
+    """The stored request of an unfinished recovery, with its id in hex, and the number of its copies."""
+
+    id: str
+    text: str
+    lost: Sequence[int]
+    targets: Sequence[int]
+    copies: int
+    empty: bool
+
+    @classmethod
+    def of(cls, asked: RecoveryRequest) -> BegunRecovery:
+        """From the controllers' record."""
+        return cls(asked.id.hex(), str(asked), asked.lost, asked.targets, len(asked.sources), asked.empty)
 
 
 @dataclass(frozen=True)
@@ -40,6 +59,7 @@ class Situation:
     left_out: frozenset[int] = frozenset()
     retired: frozenset[int] = frozenset()
     """See `shardkv.ctrler.repairs`."""
+    recoveries: Sequence[BegunRecovery] = ()
     nameless: Sequence[int] = ()
     """See `shardkv.ctrler.api.Overview`."""
     groups: frozenset[int] = frozenset()
@@ -198,6 +218,15 @@ def _rebuild(now: Situation) -> Step:
 def _recovery(now: Situation, lost: frozenset[int]) -> Step:
     waiting = lost & (now.left_out | now.retired)
     texts = [f"the shards of {_named(waiting)} wait for a recovery"] * bool(waiting)
+    texts += [f"The {one.text} was interrupted, or still runs" for one in now.recoveries]
+    cancels = [command("shardkv ctrl cancel", one.id, dir=now.folder) for one in now.recoveries]
+    if len(now.recoveries) == 1 and lost <= set((begun := now.recoveries[0]).lost):
+        texts.append(f"To use other copies or targets, first run `{cancels[0]}`. Otherwise finish it")
+        copies = ["SAME_COPY"] * begun.copies
+        again = command(
+            "shardkv recover", *begun.lost, from_=copies, empty=begun.empty, to=list(begun.targets), dir=now.folder
+        )
+        return Step("recover", ". ".join(texts), [*_stops(now, lost), again])
     if lost - waiting:
         texts.append(f"{_named(lost - waiting)}: no majority. If the peers can start from their own disks, start them")
     survivors = _peers_of(lost, {*now.running, *now.on_disk})
@@ -207,7 +236,7 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
         texts.append(f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended")
     if lost - {gid_in(name) for name in survivors}:
         sources.append("SURVIVOR_OR_BACKUP")
-    commands, target = list(_stops(now, lost)), None
+    commands, target = [*_stops(now, lost), *cancels], None
     texts.append("Recover the shards" if lost == waiting else "If most are lost for good, recover the shards")
     if not now.members - lost:
         target, more = _target(now)

@@ -50,6 +50,7 @@ def what_is_next(
             members=stage.targets | stage.groups.keys(),
             left_out=stage.left_out,
             retired=stage.retired,
+            recoveries=stage.recoveries,
             down=now.down | ({0} if old_controllers and stage.current else set()),
             returned={place: owner.name for place, owner in running.items() if owner.gid in stage.retired},
         )

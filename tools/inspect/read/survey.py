@@ -14,7 +14,16 @@ from functools import partial
 from pathlib import Path
 
 from shardkv.config import NOBODY
-from shardkv.ctrler.config_store import CURRENT, NEXT, Cancel, config_key, unpack_change, unpack_config, unpack_past
+from shardkv.ctrler.config_store import (
+    CURRENT,
+    NEXT,
+    Cancel,
+    config_key,
+    request_key,
+    unpack_change,
+    unpack_config,
+    unpack_past,
+)
 from shardkv.ctrler.first_change import RESTORING, due_of, is_renewed
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.machine.group_machine import stored_epoch
@@ -36,6 +45,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Membership, Mode
 from shardkv.store.data_file import FAILED_FILE, failed_commit
 from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.tools.cluster.remote.unfinished import BegunRecovery
 from shardkv.tools.inspect.answers import Elected, Move
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.read.directory import OpenPeer, View, open_log
@@ -242,11 +252,15 @@ def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
     """`stages`: the stored state, and each later entry that changes it, committed or not. `changes`: see `_changes`."""
     with overlaid(view) as player:
         value = partial(record_in, view.machine, player.view)
-        keys = CURRENT, NEXT, REPAIRS, RESTORING
-        records = tuple(map(value, keys))
+
+        def read() -> tuple[bytes | None, ...]:
+            outcomes = (request_key(one.id) for one in unpack_repairs(value(REPAIRS)).asked)
+            return tuple(map(value, (CURRENT, NEXT, REPAIRS, RESTORING, *outcomes)))
+
+        records = read()
         stages = [{"at": applied, **_stage(records, renewed)}]
         for entry in player.catch_up(view.log):
-            if records != (records := tuple(map(value, keys))):
+            if records != (records := read()):
                 stages.append({"at": entry.id, **_stage(records, renewed)})
         last = stages[-1]["current"]
         past = ((num, value(config_key(num))) for num in range(max(last - CHANGES_MAX, 1), last + 1))
@@ -255,7 +269,7 @@ def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
 
 
 def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
-    current, following, repairs, restoring = records
+    current, following, repairs, restoring, *outcomes = records
     past = unpack_repairs(repairs)
     config = None if current is None else unpack_config(current)
     change = None if following is None else unpack_change(following)
@@ -272,6 +286,11 @@ def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
         "epoch": past.epoch,
         "retired": sorted(past.retired),
         "repairs": [[one.kind, one.num, one.text] for one in past.until(num).made],
+        "recoveries": [
+            BegunRecovery.of(one)
+            for one, outcome in zip(past.asked, outcomes, strict=True)
+            if outcome is None and config is not None and config.groups.keys() & one.lost
+        ],
         "left_out": sorted(past.until(num).left_out),
         "due": "" if num else due_of(renewed, past.epoch, restoring),
         "targets": sorted(change.config.groups) if change is not None and change.config.num > num else [],

@@ -369,8 +369,9 @@ class _Records:
             grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
             return f"tokens are now: {', '.join(grants) or 'none'}"
         if key == self._repairs.REPAIRS:
-            epoch, retired, _, made = self._repairs.unpack_repairs(value)
+            epoch, retired, _, made, asked = self._repairs.unpack_repairs(value)
             last = f"; the last one is change {made[-1].num}, {made[-1].text}" if made else ""
+            last += f"; request {asked[-1].id.hex()[:8]}: {asked[-1]}" if asked else ""
             return f"repairs: epoch {epoch}, given up: {named('group', retired) if retired else 'no group'}{last}"
         if key == self._first.RESTORING:
             return f"a restore begins: {safe(self._first.unpack_restoring(value)[0])}"

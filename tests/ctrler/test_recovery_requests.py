@@ -1,0 +1,171 @@
+"""A recovery goes on only with the request that began it, until that is cancelled."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from shardkv.ctrler import api
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.recovery import OtherRecovery
+from shardkv.errors import Refused
+from shardkv.raftlog import features
+from shardkv.raftlog.types import LEVEL
+from shardkv.tools.cluster.remote.unfinished import BegunRecovery, Situation, unfinished
+from shardkv.tools.recovery.recovery import Recovery
+from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
+from tests.support.recovery import IN, KEYS, disk_of, recover, with_keys
+
+STAGES = "retired", "posted", "half copied", "done"
+OLD, NEW = [KEYS[IN[1]], KEYS[IN[3]]], [b"new", b"new"]
+
+
+async def two_copies(cluster, stack):
+    old = disk_of(cluster, stack, 2)
+    await cluster.client().put_many({IN[1]: b"new", IN[3]: b"new"})
+    cluster.group(2).crash()
+    return old, disk_of(cluster, stack, 2)
+
+
+async def values(cluster):
+    return [(await cluster.client().get(IN[shard])).value for shard in (1, 3)]
+
+
+async def planned(cluster, source):
+    recovery = Recovery(cluster.controller_client(), [2], [source], silence_s=0.05)
+    return recovery, await recovery.plan()
+
+
+async def stop_at(stage, cluster, source):
+    if stage == "done":
+        await recover(cluster, [2], [source])
+        return
+    recovery, plan = await planned(cluster, source)
+    await recovery._retire(plan, trio.lowlevel.checkpoint)
+    if stage != "retired":
+        config = await recovery._post(await recovery.plan(), {})
+    if stage == "half copied":
+        await recovery._copy(1, source.keys([1]), config)
+
+
+async def cancel(cluster):
+    control = cluster.controller_client()
+    await control.cancel()
+    while (await control.routing()).next:
+        await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize(("stage", "stored"), [*((one, True) for one in STAGES), *((one, False) for one in STAGES[1:])])
+def test_another_request_is_told_of_the_first_and_the_same_one_goes_on(stage, stored, monkeypatch):
+    if not stored:
+        monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+
+    async def body(cluster, stack):
+        old, new = await two_copies(cluster, stack)
+        early, plan = await planned(cluster, old)
+        await stop_at(stage, cluster, new)
+        found = api.recoveries_in(await cluster.controller_client().status())
+        assert [(one.asked.lost, one.done) for one in found] == [((2,), stage == "done")] * stored
+        for other in (lambda: early.carry_out(plan, {}), lambda: recover(cluster, [2], [], empty=True)):
+            with pytest.raises(Refused, match=f"came first.*{new.name}"):
+                await other()
+        if stored or stage != "done":
+            cluster.start_group(3)
+            with pytest.raises(Refused, match="came first"):
+                await recover(cluster, [2], [new], new=[3])
+        await recover(cluster, [2], [disk_of(cluster, stack, 2)])
+        assert await values(cluster) == NEW
+
+    with_keys(body)
+
+
+def test_the_controllers_refuse_a_request_that_has_passed_all_its_own_checks():
+    async def body(cluster, stack):
+        old, new = await two_copies(cluster, stack)
+        late, plan = await planned(cluster, old)
+        with pytest.raises(Refused, match="came first"):
+            await late._retire(plan, lambda: stop_at("retired", cluster, new))
+        with pytest.raises(Refused, match="came first"):  # as the command of 0.7.0 asks
+            await api.recover(cluster.controller_client(), api.RecoveryOrder([2], {}, 0, {}, ""), b"other")
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("stage", STAGES[:-1])
+def test_a_cancel_frees_the_groups_and_the_cancelled_command_does_not_succeed(stage):
+    async def body(cluster, stack):
+        old, new = await two_copies(cluster, stack)
+        await stop_at(stage, cluster, old)
+        rerun, plan = await planned(cluster, old)
+        await cancel(cluster)
+        await recover(cluster, [2], [new])
+        with pytest.raises(Refused):
+            await rerun.carry_out(plan, {})
+        assert await values(cluster) == [OLD[0] if stage == "half copied" else b"new", b"new"]
+        with pytest.raises(Refused, match="no change runs"):
+            await cancel(cluster)
+        with pytest.raises(OtherRecovery, match="is done"):
+            await recover(cluster, [2], [old])
+
+    with_keys(body)
+
+
+def test_a_recovery_is_not_posted_while_its_cancel_is_being_stored(monkeypatch):
+    refuse = Controller.refuse
+
+    async def slow_refuse(*args):
+        await trio.sleep(0.9)
+        await refuse(*args)
+
+    async def body(cluster, stack):
+        old, _ = await two_copies(cluster, stack)
+        await stop_at("retired", cluster, old)
+        monkeypatch.setattr(Controller, "refuse", slow_refuse)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel, cluster)
+            with pytest.raises(Refused, match="cancelled before it began"):
+                await recover(cluster, [2], [old])
+        assert (await cluster.controller_client().status())["next"] == 1
+
+    with_keys(body)
+
+
+def test_a_group_that_comes_back_during_the_question_is_not_given_up():
+    async def body(cluster, stack):
+        recovery, plan = await planned(cluster, (await two_copies(cluster, stack))[0])
+        await cluster.start_group(2).wait_leader()
+        with pytest.raises(Refused, match="group 2 answers"):
+            await recovery.carry_out(plan, {})
+        assert await values(cluster) == NEW
+
+    with_keys(body)
+
+
+def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
+    async def body(old, stack):
+        async def come_back():
+            await trio.sleep(6)
+            old.group(2).start()
+            old.group(1).start()
+
+        for group in old._raft_groups():
+            group.crash()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(come_back)
+            control = with_new_controllers(old).controller_client()
+            with pytest.raises(Refused, match="group 2 answers"):
+                await api.rebuild(control, addresses_of(old), [2])
+        await api.rebuild(control, addresses_of(old), [])
+        assert (await control.query()).shards == (1, 2, 1, 2)
+
+    with_keys(body)
+
+
+def test_status_advises_the_same_request_or_a_cancel_if_more_groups_are_lost():
+    begun = BegunRecovery.of(api.RecoveryRequest(b"\xab", (2,), (3,), ((b"digest", "a backup"),), True))
+    known = {"num": 1, "members": frozenset((1, 2, 3)), "retired": frozenset({2}), "recoveries": [begun]}
+    (step,) = unfinished(Situation(**known))
+    assert "recovery of group 2 from a backup and --empty to group 3" in step.text
+    assert step.commands == ["shardkv recover 2 --from SAME_COPY --empty --to 3"]
+    (step,) = unfinished(Situation(**known, down=frozenset({3})))
+    assert step.commands == ["shardkv ctrl cancel ab", "shardkv recover 2 3 --from SURVIVOR_OR_BACKUP"]
