@@ -13,6 +13,7 @@ from tests.mutants.identity_bugs import IDENTITIES
 from tests.mutants.link_bugs import LINKS
 from tests.mutants.live_move_bugs import LIVE_MOVES
 from tests.mutants.member_bugs import MEMBERS
+from tests.mutants.operator_bugs import OPERATORS
 from tests.mutants.planting import Edit, Mutant
 from tests.mutants.raft_bugs import RAFT
 
@@ -622,5 +623,6 @@ MUTANTS: dict[str, Mutant] = {
         *FENCING,
         *IDENTITIES,
         *LIVE_MOVES,
+        *OPERATORS,
     )
 }

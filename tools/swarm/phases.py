@@ -23,6 +23,7 @@ from shardkv.tools.swarm import (
     operations,
     outage,
     rebuilding,
+    two_operators,
 )
 from shardkv.tools.swarm.backups import Backups
 from shardkv.tools.swarm.clients import SwarmClient
@@ -161,6 +162,14 @@ def _live_move(calm: Calm) -> Steps:
         yield "a shard has moved while it was written", partial(_alone, world, phase.run)
 
 
+def _two_operators(calm: Calm) -> Steps:
+    nemesis = calm.nemesis
+    if what := two_operators.drill_of(nemesis.shape.seed):
+        drill = partial(two_operators.play_operators, nemesis.cluster, what)
+        yield f"each success has its effect when {what}", partial(_alone, nemesis.world, drill)
+        nemesis.happened(what)
+
+
 PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _drill,
     _downtime,
@@ -173,6 +182,7 @@ PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _bad_moment,
     _everyday,
     _live_move,
+    _two_operators,
 )
 """In this order."""
 

@@ -46,11 +46,15 @@ def copy_of(group: SimGroup, peer: int, shards: int, stack: ExitStack) -> Source
 class Site:
     """A new cluster in the world of `beside`. `cluster` has the controllers of today, and all groups that there have been."""
 
-    def __init__(self, beside: SimCluster, rng: Random) -> None:
+    def __init__(
+        self, beside: SimCluster, rng: Random, cluster: SimCluster | None = None, first_machine: int = 1
+    ) -> None:
         self.world = beside._world
         self._rng = rng
-        self._machines = count(1)
-        self.cluster = SimCluster(self.world, replicas=rng.choice((1, 3, 3)), shards=rng.choice((2, 4)), service=True)
+        self._machines = count(first_machine)
+        self.cluster = cluster or SimCluster(
+            self.world, replicas=rng.choice((1, 3, 3)), shards=rng.choice((2, 4)), service=True
+        )
         self.cluster._hosts = beside._hosts
         self.lost: set[int] = set()
         """The groups that have lost their majority for good."""
