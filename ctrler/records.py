@@ -50,6 +50,8 @@ class Records:
     def __init__(self, store: ConfigStore, shards: int) -> None:
         self.store = store
         self._initial = ShardConfig.initial(shards)
+        self.refusing: list[bytes] = []
+        """The requests whose refusal is being written."""
 
     async def get(self, key: str, *, newest: bool = True) -> tuple[bytes | None, int]:
         """A record and its version; None and 0 if there is none."""
@@ -126,7 +128,11 @@ class Records:
     async def refuse(self, request: bytes, why: str) -> None:
         """Record that no change will ever be made for this request."""
         if request:
-            await self.create(request_key(request), pack_outcome(ChangeOutcome(0, why)))
+            self.refusing.append(request)
+            try:
+                await self.create(request_key(request), pack_outcome(ChangeOutcome(0, why)))
+            finally:
+                self.refusing.remove(request)
 
     @asynccontextmanager
     async def recording_refusal(self, request: bytes) -> AsyncIterator[None]:

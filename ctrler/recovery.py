@@ -104,6 +104,8 @@ async def retire(
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
     """Steps 2 and 3. Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
+    if request in controller.refusing:
+        raise Maybe("the recovery is being cancelled; ask again")
     current = (await controller.init_controller()).current
     if (done := await controller.replay(request)) is not None:
         return done

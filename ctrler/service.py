@@ -209,8 +209,6 @@ class ControllerService:
         self._running: QueuedChange | None = None
         self._cancelled: list[QueuedChange] = []
         """Changes that were cancelled before they began, while this is being recorded."""
-        self._dropping: list[bytes] = []
-        """The same for the stored requests of recoveries that nobody has asked to post."""
         self._wake = trio.Event()
         self._reported = trio.Event()
         """A group has reported its addresses while a change runs."""
@@ -438,11 +436,7 @@ class ControllerService:
             raise Maybe("the change is just beginning, or being cancelled; ask again")
         if all(asked.id != wanted for asked in self.controller.repairs().asked):
             raise Refused("no change of this request waits or runs")
-        self._dropping.append(wanted)
-        try:
-            await self.controller.refuse(wanted, CANCELLED_EARLY)
-        finally:
-            self._dropping.remove(wanted)
+        await self.controller.refuse(wanted, CANCELLED_EARLY)  # a recovery that is stored, but not posted
         return 0
 
     async def _refuse(self, waiting: QueuedChange) -> None:
@@ -630,8 +624,6 @@ class ControllerService:
                 num = await rebuild.run(args[0], self._wall_ms())
                 await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
             case Control.RECOVER:
-                if args[0] in self._dropping:
-                    raise Maybe("the recovery is being cancelled; ask again")
                 num = await recover(self.controller, args[1], args[0], self._level.committed())
             case Control.INIT:
                 num = await self.controller.init_config(args[1], args[0])

@@ -111,16 +111,16 @@ def test_a_cancel_frees_the_groups_and_the_cancelled_command_does_not_succeed(st
 
 
 def test_a_recovery_is_not_posted_while_its_cancel_is_being_stored(monkeypatch):
-    refuse = Controller.refuse
+    create = Controller.create
 
-    async def slow_refuse(*args):
+    async def slow_create(*args):
         await trio.sleep(0.9)
-        await refuse(*args)
+        return await create(*args)
 
     async def body(cluster, stack):
         old, _ = await two_copies(cluster, stack)
         await stop_at("retired", cluster, old)
-        monkeypatch.setattr(Controller, "refuse", slow_refuse)
+        monkeypatch.setattr(Controller, "create", slow_create)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel, cluster)
             with pytest.raises(Refused, match="cancelled before it began"):
