@@ -169,10 +169,7 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     if not yes:
         run(lambda: refuse_if_working(cluster.manifest))
     confirm(f"{LOST_WITH_THEM}\nGive up the old controllers?", yes=yes)
-    try:
-        files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_working(cluster.manifest)))
-    except KeyboardInterrupt:
-        raise KeyboardInterrupt("the renewal may be half done, and does not continue: run it again") from None
+    files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_working(cluster.manifest)))
     if yes:
         click.echo(LOST_WITH_THEM, err=True)
     if as_json:
