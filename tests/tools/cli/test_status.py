@@ -32,7 +32,7 @@ def status(monkeypatch, tmp_path):
     """Runs the command. With `listed`, in a directory whose `cluster.toml` has these groups with so many peers."""
     real_run = command.run
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(common, "run", lambda work: real_run(lambda: trio.to_thread.run_sync(virtually, work)))
+    monkeypatch.setattr(common, "run", lambda work, **_: real_run(lambda: trio.to_thread.run_sync(virtually, work)))
 
     def run(peers, listed=None):
         monkeypatch.setattr(running, "network", lambda cluster, token: nullcontext(peers))
