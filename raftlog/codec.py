@@ -38,6 +38,7 @@ from shardkv.raftlog.types import (
     FIRST_LEVEL,
     LEVEL,
     MAX_ENTRY_BYTES,
+    Addition,
     Entry,
     EntryKind,
     HardState,
@@ -298,6 +299,8 @@ def unpack_entry(value: Any) -> Entry:
 def pack_membership(membership: Membership) -> list[Any]:
     """Encode a membership."""
     members = [[list(m) for m in membership.voters], [list(m) for m in membership.learners]]
+    if membership.additions:
+        return [*members, membership.level, membership.next_id, [list(one) for one in membership.additions]]
     if membership.next_id > max(membership.peers, default=-1) + 1:  # the newest member was removed
         return [*members, membership.level, membership.next_id]
     return members if membership.level < features.STORED_LEVELS else [*members, membership.level]
@@ -310,15 +313,24 @@ def unpack_membership(value: Any) -> Membership:
         return tuple(Member(_int(i), _int(n)) for i, n in (array(m, 2) for m in array(items)))
 
     level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
-    numbered = features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4
+    recorded = features.RECORDED_REQUESTS <= level <= LEVEL and len(value) == 5
+    numbered = recorded or (features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4)
+    additions = tuple(map(_addition, array(value[4]))) if recorded else ()
     length = 3 if level >= features.STORED_LEVELS else 2
     voters, learners = array(value, None if level > LEVEL or numbered else length)[:2]
     try:
-        return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0)
+        return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0, additions)
     except CodecError:
         raise
     except ValueError as error:
         raise CodecError(f"not a membership: {error}") from error
+
+
+def _addition(value: Any) -> Addition:
+    peer, address, disk = array(value, 3)
+    if type(address) is not str or not address.isprintable():
+        raise CodecError(f"not an address: {shown(address)}")
+    return Addition(_int(peer), address, _int(disk))
 
 
 def pack_hard_state(hard: HardState) -> list[Any]:

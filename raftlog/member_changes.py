@@ -15,7 +15,7 @@ from shardkv.raftlog import leadership, member_rules
 from shardkv.raftlog.membership import LOOK_AGAIN_S
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import LogId, Member, PeerId, ReplacementRefused
+from shardkv.raftlog.types import Addition, LogId, Member, PeerId, ReplacementRefused
 
 CHANGE_S = 5.0
 """How long a leader waits for each step."""
@@ -23,13 +23,13 @@ CHANGE_S = 5.0
 NOT_LEADING = ReplacementRefused("this peer does not lead, or its group has not answered: ask the leader")
 
 
-async def add_member(node: Node, new: Member) -> LogId | ReplacementRefused:
+async def add_member(node: Node, new: Member, asked: Addition | None = None) -> LogId | ReplacementRefused:
     """Make a peer the group's learner. Returns the position up to which its new disk must recover. The leader makes it a
     voter when it has caught up."""
     state, leader = node.core.state, await _ready_leader(node)
     if leader is None:
         return NOT_LEADING
-    at = node.change_members(lambda time_ms, now: member_rules.add_learner(state, leader, new, time_ms, now))
+    at = node.change_members(lambda time_ms, now: member_rules.add_learner(state, leader, new, time_ms, now, asked))
     return await _committed(node, leader, at)
 
 

@@ -5,6 +5,9 @@ its own term are committed. So a majority of one membership and a majority of th
 
 * **A new peer is a learner first.** Its disk is made after that entry is committed, and recovers up to it. The leader
   makes it a voter when it has caught up.
+* **One member, one disk** (from `features.RECORDED_REQUESTS` on). Each disk of a learner is admitted by an entry that
+  raises its incarnation, which shuts out the earlier disks. The request names the incarnation that it replaces, so a late
+  copy of an old request changes nothing. It also names the disk, so a repeat gets the same answer at any leader.
 * **A number is used once.** `Membership.next_id` only grows. So a peer can tell a member that it has not heard of yet
   from one that was removed.
 * **A leader does not remove itself.** It hands over, and the next leader does it. A removed peer gets no more entries,
@@ -28,6 +31,7 @@ from shardkv.raftlog.types import (
     MAX_VOTERS,
     NEEDS_UPGRADE,
     TOO_FEW,
+    Addition,
     LogId,
     Member,
     Membership,
@@ -36,14 +40,18 @@ from shardkv.raftlog.types import (
 )
 
 NOT_NOW = ReplacementRefused("the leader or the membership has just changed: try again in a moment")
+NEEDS_NEWER = "the group admits each disk of this learner separately: use a newer program"
 
 
 def needed_incarnation(state: CoreState, peer: PeerId) -> int | None:
     """The lowest incarnation from which this peer takes messages of `peer`. None if it takes none."""
     agreed = state.committed_membership
     known = agreed.incarnation_of(peer)
-    if known is None:
-        return None if agreed.has_removed(peer) else 0
+    if agreed.has_removed(peer):
+        return None
+    added = state.membership.addition_of(peer)
+    if known is None and not (added and added.disk):  # a disk is admitted only after its learner is committed
+        return 0
     return state.membership.incarnation_of(peer) or known
 
 
@@ -68,21 +76,74 @@ def _has_answered(state: CoreState, leader: Leader, voter: PeerId, context: int)
 # --- a new member ----------------------------------------------------------------------------------------------------
 
 
-def add_learner(state: CoreState, leader: Leader, new: Member, time_ms: int, now: float) -> LogId | ReplacementRefused:
-    """Append a membership with this learner. Returns the position up to which its disk must recover.
+def add_learner(
+    state: CoreState, leader: Leader, new: Member, time_ms: int, now: float, asked: Addition | None = None
+) -> LogId | ReplacementRefused:
+    """Append a membership with this learner, or with a new disk of it if `asked` names one. Returns the position up to
+    which its disk must recover. What an earlier disk has acknowledged is before that, and so makes nobody a voter.
 
-    If it is the learner already, the same membership is appended again, for a new disk. What an earlier disk has
-    acknowledged is before that entry, and so makes nobody a voter.
+    Without `asked`, or below the level that records it, each disk gets the same incarnation.
     """
     members = state.membership
     if not leadership.may_change_membership(state, leader):
         return NOT_NOW
-    if why := _against_adding(members, new):
-        return ReplacementRefused(why, later=False)
+    recorded = members.addition_of(new.id)
+    if members.level < features.RECORDED_REQUESTS or asked is None:
+        if why := _against_adding(members, new) or (NEEDS_NEWER if recorded else ""):
+            return ReplacementRefused(why, later=False)
+        after = replace(members, learners=(new,))
+    else:
+        outcome = (_with_disk if asked.disk else _with_request)(members, new, asked)
+        if isinstance(outcome, str):
+            return ReplacementRefused(outcome, later=False)
+        if outcome == members:
+            return state.log.id_at(state.commit)
+        if not asked.disk:
+            return _change(state, leader, outcome, time_ms, now)
+        after = outcome
     progress = leader.progress.get(new.id)
     if progress is not None and progress.match and now - progress.heard < state.config.election_max_s:
         return ReplacementRefused(f"peer {new.id} is running already")
-    return _change(state, leader, replace(members, learners=(new,)), time_ms, now)
+    return _change(state, leader, after, time_ms, now)
+
+
+def _with_request(members: Membership, new: Member, asked: Addition) -> Membership | str:
+    """The members after this request, or why it is refused. A learner without a record gets this one."""
+    recorded = members.addition_of(new.id)
+    if recorded is not None and recorded.address != asked.address:
+        return added_elsewhere(new.id, recorded.address)
+    if recorded is not None or members.is_voter(new.id):
+        return members
+    new = Member(new.id, members.incarnation_of(new.id) or new.incarnation)
+    return _against_adding(members, new) or replace(members, learners=(new,), additions=(*members.additions, asked))
+
+
+def _with_disk(members: Membership, old: Member, asked: Addition) -> Membership | str:
+    """The members with a new disk of the learner `old`, or why it is refused."""
+    recorded, learns = members.addition_of(old.id), old.id in dict(members.learners)
+    if not learns:
+        return _against_adding(members, old) or f"peer {old.id} was not added: run `shardkv peer add`"
+    if recorded is not None and recorded.disk == asked.disk:
+        return members
+    if members.learners != (old,):
+        return f"peer {old.id} does not have incarnation {old.incarnation}: another disk was admitted"
+    additions = (*(one for one in members.additions if one.id != old.id), (recorded or asked)._replace(disk=asked.disk))
+    return replace(members, learners=(Member(old.id, old.incarnation + 1),), additions=additions)
+
+
+def admitted(members: Membership, asked: Addition) -> int | None:
+    """The incarnation of a disk that `add_learner` has taken. None if a later change has taken its place."""
+    recorded = members.addition_of(asked.id)
+    holds = members.level < features.RECORDED_REQUESTS or (recorded is not None and recorded.disk == asked.disk)
+    return dict(members.learners).get(asked.id) if holds else None
+
+
+def added_elsewhere(peer: PeerId, address: str) -> str:
+    """Why a second request for one member is refused."""
+    return (
+        f"peer {peer} is a member already, at {address}: give another machine the next number. "
+        "If that address is a mistake, run `shardkv peer remove` first"
+    )
 
 
 def _against_adding(members: Membership, new: Member) -> str:

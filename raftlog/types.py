@@ -99,6 +99,15 @@ class Member(NamedTuple):
     incarnation: int
 
 
+class Addition(NamedTuple):
+    """The request that has added a member. Peers do not dial `address`: the member may have moved since. `disk` is the
+    random id of the last disk that was admitted while it was a learner, or 0."""
+
+    id: PeerId
+    address: str
+    disk: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Membership:
     """The members of a group, and the level of its entries from here on. Voters elect leaders and commit entries;
@@ -115,6 +124,8 @@ class Membership:
     level: int = LEVEL
     next_id: PeerId = 0
     """The number of the next new member. It is above all that the group has ever had."""
+    additions: tuple[Addition, ...] = ()
+    """Of the members that were added from `features.RECORDED_REQUESTS` on. Each goes with its member."""
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
     """All members, voters first."""
@@ -132,6 +143,7 @@ class Membership:
         if list(self.voters) != sorted(self.voters) or list(self.learners) != sorted(self.learners):
             raise ValueError("the members are not sorted by id")
         object.__setattr__(self, "next_id", max(self.next_id, max(ids, default=-1) + 1))
+        object.__setattr__(self, "additions", tuple(one for one in self.additions if one.id in ids))
         object.__setattr__(self, "peers", tuple(ids))
         object.__setattr__(self, "voting", tuple(ids[: len(self.voters)]))
         object.__setattr__(self, "quorum", len(self.voters) // 2 + 1)
@@ -146,6 +158,15 @@ class Membership:
     def is_near(self, incarnation: int) -> bool:
         """A present or later member may have this incarnation: each new one is close to that of a member."""
         return any(abs(incarnation - m.incarnation) < NEAR for m in self.voters + self.learners)
+
+    def addition_of(self, peer: PeerId) -> Addition | None:
+        """None unless the request that has added this member is recorded."""
+        return next((one for one in self.additions if one.id == peer), None)
+
+    @property
+    def awaited(self) -> dict[PeerId, str]:
+        """The addresses for which the learners were added."""
+        return {one.id: one.address for one in self.additions if not self.is_voter(one.id)}
 
     def incarnation_of(self, peer: PeerId) -> int | None:
         """The incarnation that this peer must have; None if it is not a member."""

@@ -29,6 +29,7 @@ from shardkv.protocol import Field, Method, Turn, number, optional
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.address import parse_address
 from shardkv.shard_copy import checked_copy_position
 
 ARGUMENT_BYTES = 1 << 10
@@ -116,6 +117,22 @@ def typed(kind: type, what: str) -> Field:
         return value
 
     return check
+
+
+def checked_address(value: Any) -> str:
+    """`value` as `host:port`. Raises `CodecError`."""
+    if type(value) is not str or len(value) > ARGUMENT_BYTES:
+        raise CodecError(f"an address is a text of at most {ARGUMENT_BYTES} characters")
+    try:
+        parse_address(value)
+    except ValueError as error:
+        raise CodecError(str(error)) from error
+    return value
+
+
+def _addition(args: list[Any]) -> list[Any]:
+    request = (checked_address, number(0, MAX_INT - 1, "a disk id")) if args[2:] else ()
+    return each(_PEER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
 
 
 def _short(value: Any) -> Any:
@@ -234,7 +251,7 @@ METHODS: Methods = {
     Method.PEER_COMPACT: Row(Role.ADMIN, Way.PEER, each(number(0, MAX_INT - 1, "an index"), typed(bool, "`prepare`"))),
     Method.PEER_DISK_IDS: Row(Role.PEER, Way.PEER, ignored),
     Method.PEER_REPLACE: Row(Role.ADMIN, Way.MEMBERS, each(typed(int, "a peer"), typed(int, "an incarnation"))),
-    Method.PEER_ADD: Row(Role.ADMIN, Way.MEMBERS, each(_PEER, number(1, MAX_INT - 1, "an incarnation"))),
+    Method.PEER_ADD: Row(Role.ADMIN, Way.MEMBERS, _addition),
     Method.PEER_REMOVE: Row(Role.ADMIN, Way.MEMBERS, each(_PEER)),
     Method.PEER_UPGRADE: Row(Role.PEER, Way.MEMBERS, each(checked_level)),
 }

@@ -292,8 +292,12 @@ def _create(create: Callable[..., None], settings: PeerSettings) -> None:
     import trio
 
     from shardkv.peer.members import admit_first_disk
+    from shardkv.tools.cluster.files.peer_directory import refuse_existing, set_aside
 
-    create(settings, recover_to=trio.run(admit_first_disk, settings))
+    admitted, at = trio.run(admit_first_disk, settings)
+    refuse_existing(settings)
+    set_aside(settings.directory)  # a crash may have left a state/ of an earlier incarnation
+    create(admitted, recover_to=at)
 
 
 async def _run_by_itself(run: RunPeer, settings: PeerSettings, *, on_event: EventWriter, stop: trio.Event) -> None:

@@ -1,6 +1,6 @@
 """Where the other peers of a group are, and the controllers: what the settings say, and what the peer has learned since.
 
-Addresses are not in the log: a group whose addresses have all changed could not elect a leader to change them. Instead a
+Peers dial no address of the log: a group whose addresses have all changed could not elect a leader to change them. Instead a
 peer names its own address in each handshake. If it has no connection to a member, it tries the address that this member
 has named, and asks the other members. That is also how it finds out that it was removed.
 
@@ -16,7 +16,8 @@ from typing import Any
 
 import trio
 
-from shardkv.peer.members import GroupMembers, checked_address, members_at
+from shardkv.methods import checked_address
+from shardkv.peer.members import GroupMembers, members_at
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
@@ -110,7 +111,7 @@ class MemberWatch:
         known = sorted(self._book.peers.items())
         addresses = {peer: at for peer, at in known if peer in members.peers or not members.voters}
         reached = frozenset(peer for peer in addresses if peer == state.me or self._transport.reaches(peer))
-        return GroupMembers(state.me, state.commit, members, addresses, reached)
+        return GroupMembers(state.me, state.commit, members, members.awaited | addresses, reached)
 
     def controllers(self) -> tuple[str, ...]:
         """For a peer of group 0: the addresses of its members. Until they change, those of the settings."""

@@ -18,9 +18,10 @@ from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerS
 from shardkv.protocol import Method
 from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.raftlog.member_changes import add_member, remove_member
+from shardkv.raftlog.member_rules import NOT_NOW, admitted
 from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.types import LEVEL, Member, ReplacementRefused
+from shardkv.raftlog.types import LEVEL, Addition, Member, ReplacementRefused
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
 from shardkv.version import VERSION
 
@@ -81,12 +82,18 @@ async def answer_change(node: Node, address_of: Callable[[int], str | None], cal
         leader = node.leader()
         call.reply(error(Code.NOT_LEADER, leader, None if leader is None else address_of(leader)))
         return
+    peer = call.args[0]
+    asked = Addition(peer, *call.args[2:]) if call.args[2:] else None
     adds = call.method == Method.PEER_ADD
-    outcome = await (add_member(node, Member(*call.args)) if adds else remove_member(node, *call.args))
+    outcome = await (add_member(node, Member(*call.args[:2]), asked) if adds else remove_member(node, peer))
     if isinstance(outcome, ReplacementRefused):
         call.reply(error(Code.MAYBE if outcome.later else Code.REFUSED, outcome.why))
-    else:
+    elif asked is None or not asked.disk:
         call.reply([int(Code.OK), list(outcome)])
+    elif (incarnation := admitted(node.core.state.committed_membership, asked)) is None:
+        call.reply(error(Code.MAYBE, NOT_NOW.why))
+    else:
+        call.reply([int(Code.OK), list(outcome), incarnation])
 
 
 class Admin:

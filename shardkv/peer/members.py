@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import SystemRandom
 from typing import Any
 
@@ -18,10 +18,13 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.codes import Code, is_unknown_method
 from shardkv.errors import Refused, Unavailable
 from shardkv.limits import checked_int
+from shardkv.methods import checked_address
 from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Method
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, unpack_log_id, unpack_membership
-from shardkv.raftlog.net.address import address_text, parse_address
+from shardkv.raftlog.membership import DISK_ID_BITS
+from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import NEEDS_UPGRADE, LogId, Membership
@@ -70,17 +73,6 @@ def decode_members(fields: Any) -> GroupMembers:
     return GroupMembers(*numbers, unpack_membership(membership), addresses, frozenset(reached))
 
 
-def checked_address(value: Any) -> str:
-    """`value` as `host:port`. Raises `CodecError`."""
-    if type(value) is not str:
-        raise CodecError("an address is a text")
-    try:
-        parse_address(value)
-    except ValueError as error:
-        raise CodecError(str(error)) from error
-    return value
-
-
 async def members_at(
     rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = ANSWER_S
 ) -> dict[str, GroupMembers]:
@@ -124,25 +116,55 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
 
 
 async def change_members(
-    rpc: RpcClient, gid: int, addresses: Sequence[str], method: Method, args: list[int], deadline_s: float
+    rpc: RpcClient, gid: int, addresses: Sequence[str], method: Method, args: list[Any], deadline_s: float
 ) -> LogId:
     """Call PEER_ADD or PEER_REMOVE at the group's leader, until it is committed. Returns its position. Raises `Refused`,
     and `Unavailable` at the deadline; then the change may still happen."""
+    return (await _change(rpc, gid, addresses, method, args, deadline_s))[0]
+
+
+async def _change(
+    rpc: RpcClient, gid: int, addresses: Sequence[str], method: Method, args: list[Any], deadline_s: float
+) -> tuple[LogId, int | None]:
+    """Also returns the incarnation, if the reply has one."""
     caller = GroupCaller(rpc, gid, addresses, rng=SystemRandom())
     reply = await caller.call(method, args, deadline_s=deadline_s, late_s=ATTEMPT_S)
+    if code_in(reply) is Code.BAD_REQUEST and args[2:]:  # a peer of 0.7.0 or earlier
+        reply = await caller.call(method, args[:2], deadline_s=deadline_s, late_s=ATTEMPT_S)
     if code_in(reply) is Code.OK:
         with suppress(CodecError):
-            return unpack_log_id(array(reply, 2)[1])
+            incarnation = checked_int(reply[2], 1, MAX_INT, "an incarnation") if reply[2:] else None
+            return unpack_log_id(array(reply[:2], 2)[1]), incarnation
     raise Refused(NEEDS_UPGRADE if is_unknown_method(reason_in(reply)) else reason_in(reply))
 
 
-async def admit_first_disk(settings: PeerSettings) -> LogId:
-    """For `serve --new` of a peer that was added: the position up to which its new disk must recover. Raises `CannotOpen`
-    unless the peer is still a learner. A voter whose disk is lost must not come back like this."""
+async def admit_disk(
+    rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str], deadline_s: float
+) -> tuple[PeerSettings, LogId]:
+    """Have the group accept a new disk of its learner. Returns the settings for the disk, and the position up to which it
+    must recover. Make one disk with them; after a crash, ask again. Raises as `change_members`."""
+    gid, peer, disk = settings.gid, settings.peer, 1 + SystemRandom().getrandbits(DISK_ID_BITS)
+    known = settings.incarnation
+    while True:
+        try:
+            args = [peer, known, settings.address_of(peer), disk]
+            at, incarnation = await _change(rpc, gid, seeds, Method.PEER_ADD, args, deadline_s)
+            return replace(settings, incarnations={**settings.incarnations, peer: incarnation or known}), at
+        except Refused:  # perhaps only because the settings are from before an earlier disk
+            found = await find_members(rpc, gid, seeds)
+            if found is None or found.membership.level < features.RECORDED_REQUESTS:
+                raise
+            tried, known = known, dict(found.membership.learners).get(peer, 0)
+            if known <= tried or not settings.may_have(known):
+                raise
+
+
+async def admit_first_disk(settings: PeerSettings) -> tuple[PeerSettings, LogId]:
+    """`admit_disk` for `serve --new` of a peer that was added. Raises `CannotOpen` unless the peer is still a learner. A
+    voter whose disk is lost must not come back like this."""
     seeds = [address_text(address) for peer, address in settings.peers.items() if peer != settings.peer]
     try:
         async with TcpRpcClient(settings.cluster, settings.routes, settings.secret) as rpc:
-            args = [settings.peer, settings.incarnation]
-            return await change_members(rpc, settings.gid, seeds, Method.PEER_ADD, args, ADMIT_S)
+            return await admit_disk(rpc, settings, seeds, ADMIT_S)
     except (Refused, Unavailable, ValueError) as error:
         raise CannotOpen(f"its group has not agreed to a new disk: {error}") from error

@@ -391,7 +391,7 @@ class RaftReplica(Replica):
             },
             "past": {"bytes": self._past.size_bytes, "budget_bytes": self._past.budget, "problem": self._past.problem},
             "members": [
-                [peer, status.membership.is_voter(peer), self.address_of(peer)]
+                [peer, status.membership.is_voter(peer), self.address_of(peer) or status.membership.awaited.get(peer)]
                 for peer in sorted(status.membership.peers)
             ],
             "followers": [list(follower) for follower in self._followers.followers()],

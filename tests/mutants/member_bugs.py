@@ -42,4 +42,21 @@ MEMBERS = (
         "a removed peer can raise the term of its old group",
         (Edit("shardkv.raftlog.node", "if not membership.has_removed(envelope.sender):", "if True:"),),
     ),
+    Mutant(
+        "two-peer-adds-make-twins",
+        "`peer add` takes another operator's learner for its own earlier attempt",
+        (
+            Edit("shardkv.raftlog.member_rules", "recorded.address != asked.address", "False"),
+            Edit(
+                "shardkv.tools.cluster.procedures.member_change",
+                "raise WrongCall(added_elsewhere(peer, present))",
+                "pass",
+            ),
+        ),
+    ),
+    Mutant(
+        "two-disks-of-one-learner",
+        "a learner's new disk gets the incarnation of its earlier one, so both can vote",
+        (Edit("shardkv.raftlog.member_rules", "old.incarnation + 1", "old.incarnation"),),
+    ),
 )

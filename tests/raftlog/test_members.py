@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ from shardkv.raftlog.codec import CodecError, pack_membership, unpack_membership
 from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.storage import EMPTY
-from shardkv.raftlog.types import NEAR, LogId, Member, Membership
+from shardkv.raftlog.types import NEAR, Addition, LogId, Member, Membership
 from shardkv.tools.sim.checks import check_peers
 from shardkv.tools.sim.group import start_group
 from shardkv.tools.sim.world import simulate
@@ -58,6 +59,41 @@ def test_a_learner_counts_for_nothing_and_keeps_others_out_until_it_has_caught_u
         assert state.committed_membership.voting == (0, 1, 2, 3)
         assert "peer replace" in (await add_member(leader, Member(3, 1))).why
         check_peers(group)
+
+    simulate(body)
+
+
+def test_a_request_and_each_disk_are_recorded_whoever_leads():
+    async def body(world):
+        group, leader = await started(world, level=features.RECORDED_REQUESTS)
+
+        async def ask(incarnation, address, disk=0):
+            outcome = await add_member(leader, Member(3, incarnation), Addition(3, address, disk))
+            return leader.core.state.membership.incarnation_of(3) if isinstance(outcome, LogId) else outcome.why
+
+        assert "was not added" in await ask(10, "a:1", 7)
+        await add_member(leader, Member(3, 10))  # as 0.7.0 asks
+        assert [await ask(20, "a:1"), await ask(30, "a:1"), await ask(10, "a:1", 7)] == [10, 10, 11]
+        group.crash(leader.core.state.me)
+        leader = group.peers[await group.wait_leader()].node
+        assert "member already, at a:1" in await ask(11, "b:1")
+        assert [await ask(10, "a:1", 7), await ask(11, "a:1", 8)] == [11, 12]
+        assert "another disk was admitted" in await ask(10, "a:1", 7)
+        assert "newer program" in (await add_member(leader, Member(3, 12))).why
+        members = leader.core.state.membership
+        behind = SimpleNamespace(membership=members, committed_membership=Membership(members.voters))
+        assert needed_incarnation(behind, 3) == 12
+        await remove_member(leader, 3)
+        assert not leader.core.state.membership.additions
+
+    simulate(body)
+
+
+def test_below_its_level_no_request_is_stored():
+    async def body(world):
+        _, leader = await started(world, level=features.RECORDED_REQUESTS - 1)
+        await add_member(leader, Member(3, 10), Addition(3, "a:1", 7))
+        assert pack_membership(leader.core.state.membership)[1:] == [[[3, 10]], features.RECORDED_REQUESTS - 1]
 
     simulate(body)
 

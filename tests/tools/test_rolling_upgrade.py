@@ -14,6 +14,7 @@ from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import read_entries
 from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
+from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.inspect.read.directory import open_log
 from shardkv.version import VERSION
 from tests.releases.stored import call
@@ -263,3 +264,29 @@ def an_old_peer_is_kept_out(old, new):
         assert told.returncode == 1 and words in told.stdout + told.stderr
     new.restart(name)
     new.until(healthy)
+
+
+@pytest.mark.system
+@pytest.mark.process
+@pytest.mark.parametrize("commit", ["d585126"])
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_a_peer_add_of_the_last_release_is_finished(released, upgraded, tmp_path):
+    """Under an old leader, and in a group at today's level."""
+    folder = tmp_path / "cluster"
+    old, new = Program(released, folder), Program(sys.executable, folder)
+    first, at = new if upgraded else old, [f"127.0.0.1:{port}" for port in free_ports(4)]
+    assert first.run("init", "--out", folder, "--ctrl", at[0], "--group", at[1]).returncode == 0
+    with ExitStack() as running:
+
+        def serve(program, name):
+            command = [program.python, "-P", "-m", "shardkv", "serve", "--new", folder / f"{name}.toml"]
+            peer = running.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+            running.callback(peer.kill)
+            assert any("listening" in line for line in peer.stdout)
+
+        serve(first, "server-0-0")
+        old("peer", "add", "server-0-1", "--address", at[2])
+        serve(new, "server-0-1")
+        assert new("peer", "add", "server-0-1", "--wait") == "server-0-1 is a voter\n"
+        other = new.run("peer", "add", "server-0-1", "--address", at[3], "--dir", folder)
+        assert other.returncode == 2 and f"a member already, at {at[2]}" in other.stderr

@@ -279,7 +279,8 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
     """Replace a peer's lost or corrupt data directory. The peer then catches up from its group.
 
     A majority of the group must be running. The old directory is renamed to NAME.replaced. If it is a symlink or a
-    mount point, or has unrelated files, the old data moves to its subdirectory `replaced` instead.
+    mount point, or has unrelated files, the old data moves to its subdirectory `replaced` instead. Older copies
+    are kept.
 
     In a `shardkv up` cluster, the peer is also started. In a `shardkv init` cluster, run this command on the peer's
     machine, with NAME.toml in --dir. Then start the peer with `shardkv serve NAME.toml`, without --new.
@@ -313,6 +314,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
     """Add a peer to a running group. It is a learner first, and votes when it has caught up.
 
     Its number must be the next one that the group has never used. If the command is interrupted, run it again.
+    Another address for the same peer is refused.
 
     If `shardkv up` runs the cluster, the peer is started, and the command waits until it votes. If `shardkv init` made
     it, the command writes the peer's files into --dir. Copy them to its machine, and run `shardkv serve --new NAME.toml`

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from shardkv.errors import leaves
 
 
 class ClusterError(Exception):
@@ -22,3 +25,14 @@ class WrongCall(ClusterError):
 
 
 Tell = Callable[[str], None]
+
+
+@contextmanager
+def if_interrupted(fate: Callable[[], str]) -> Iterator[None]:
+    """Give a Ctrl-C in this block the text that says what becomes of the command's change."""
+    try:
+        yield
+    except (KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: Ctrl-C goes on, with a text
+        if not isinstance(cause := leaves(error)[0], KeyboardInterrupt) or cause.args:
+            raise
+        raise KeyboardInterrupt(fate()) from None

@@ -19,6 +19,7 @@ from shardkv.tools.swarm import (
     half_working,
     live_move,
     lost_leader,
+    member_race,
     members,
     operations,
     outage,
@@ -170,6 +171,14 @@ def _two_operators(calm: Calm) -> Steps:
         nemesis.happened(what)
 
 
+def _member_race(calm: Calm) -> Steps:
+    world = calm.nemesis.world
+    if calm.nemesis.shape.tcp:
+        for number, (what, step) in enumerate(member_race.MemberRace(world, world.rng("member race")).steps()):
+            yield what, step if number else partial(_alone, world, step)
+        calm.nemesis.happened(member_race.PHASE)
+
+
 PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _drill,
     _downtime,
@@ -183,6 +192,7 @@ PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _everyday,
     _live_move,
     _two_operators,
+    _member_race,
 )
 """In this order."""
 

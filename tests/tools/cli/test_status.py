@@ -19,7 +19,7 @@ from shardkv.raftlog.net.base import Unresolved
 from shardkv.tools.cli import common
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
-from shardkv.tools.cluster.procedures.members import refuse_if_needed
+from shardkv.tools.cluster.procedures.member_change import refuse_if_needed
 from shardkv.tools.cluster.remote import running, survey
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster

@@ -17,13 +17,16 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.errors import Refused
+from shardkv.errors import Refused, leaves
 from shardkv.peer.members import find_members
+from shardkv.peer.raft_replica import create_peer
 from shardkv.tools.checker.history import History
 from shardkv.tools.checker.linearizability import judge as judge_history
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.procedures import replacement
+from shardkv.tools.cluster.procedures.member_change import MemberChange
 from shardkv.tools.cluster.procedures.members import _warning_without, add_peer, remove_peer
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.remote.health import judge_group
@@ -193,6 +196,54 @@ def test_the_commands_can_be_killed_and_run_again(cluster: LocalCluster, shell: 
         *("server-1-0.removed", "server-1-1", "server-1-1.toml", "server-1-2", "server-1-2.toml", "server-1-3.removed")
     ]
     shell.run("shardkv status")
+
+
+@pytest.mark.slow
+async def test_an_interrupted_add_says_so_is_shown_and_is_finished(
+    cluster: LocalCluster, shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admit = MemberChange.admit
+
+    async def interrupted(change: MemberChange, *arguments: object) -> None:
+        settings, at = await admit(change, *arguments)
+        create_peer(settings, recover_to=at)
+        shutil.rmtree(settings.directory / "log")  # which is made last
+        with cluster.locked(), pytest.raises(ClusterError, match="adds or replaces server-1-1 now"):
+            replacement.disk_lock(cluster, change.name).__enter__()
+        raise KeyboardInterrupt
+
+    await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1))
+    with monkeypatch.context() as patch:
+        patch.setattr(MemberChange, "admit", interrupted)
+        with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)) as raised:
+            await add_peer(cluster, "server-1-1")
+    assert "server-1-1 stays a learner" in str(leaves(raised.value)[0])
+    status = shell.run("shardkv status", 1)
+    assert await add_peer(cluster, "server-1-1")
+    address = cluster.address("server-1-1")
+    assert address in status and "`shardkv peer add` has asked for it" in status
+    await cluster.down()
+    assert json.loads(shell.run("shardkv inspect info --json shardkv-data/server-1-0"))["additions"] == [[1, address]]
+    assert f"added as a learner at {address}" in shell.run("shardkv inspect log shardkv-data/server-1-0")
+
+
+@pytest.mark.slow
+async def test_a_peer_that_starts_while_replace_waits_keeps_its_directory(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agreed_disk = replacement.agreed_disk
+
+    async def and_start(*arguments: object) -> object:
+        agreed = await agreed_disk(*arguments)
+        await cluster.start("server-1-2")
+        return agreed
+
+    await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=3))
+    await cluster.kill("server-1-2")
+    monkeypatch.setattr(replacement, "agreed_disk", and_start)
+    with pytest.raises(ClusterError, match=r"runs: end it first.*has given up the old disk"):
+        await replacement.replace_peer(cluster, "server-1-2")
+    assert not list(cluster.folder.glob("*.replaced"))
 
 
 # --- under load and kills ----------------------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 """Only a peer's own data is moved or removed, and a peer does not run with other shards than its group."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -21,11 +22,27 @@ def settings(tmp_path):
     return Layout().local_manifest().settings(tmp_path, 1, 0)
 
 
-def test_a_plain_directory_is_renamed(settings, tmp_path):
-    for _ in range(2):
+def test_a_plain_directory_is_renamed_and_older_copies_are_kept(settings, tmp_path, capsys):
+    for number in "123":
         create_peer(settings)
+        (settings.directory / "epoch").write_text(number)
         set_aside(settings.directory)
-        assert names_in(tmp_path) == ["server-1-0.replaced"]
+    settings.directory.mkdir()
+    set_aside(settings.directory)
+    kept = {file.parent.name: file.read_text() for file in tmp_path.glob("*/epoch")}
+    assert kept == {"server-1-0.1.replaced": "1", "server-1-0.2.replaced": "2", "server-1-0.replaced": "3"}
+    assert re.findall(r"(\d)\.replaced \([\d.]+ MiB\)", capsys.readouterr().err) == ["1", "1", "2"]
+
+
+@pytest.mark.parametrize("moved", [[], ["log"]])
+def test_an_interrupted_move_into_the_directory_is_finished(settings, moved):
+    create_peer(settings)
+    (settings.directory / "replaced").mkdir()
+    for name in moved:
+        (settings.directory / name).rename(settings.directory / "replaced" / name)
+    set_aside(settings.directory)
+    assert names_in(settings.directory) == ["replaced"]
+    assert names_in(settings.directory / "replaced") == ["log", "state"]
 
 
 @pytest.mark.parametrize("other", [None, "lost+found", "photos"])
@@ -36,10 +53,10 @@ def test_a_link_and_a_directory_with_other_files_stay(settings, tmp_path, other)
     else:
         (settings.directory / other).mkdir(parents=True)
     assert has_data(settings.directory) == (other == "photos")
-    for _ in range(2):
+    for older in (None, "1.replaced"):
         create_peer(settings)
         set_aside(settings.directory)
-        assert set(names_in(settings.directory)) == {"replaced", other} - {None}
+        assert set(names_in(settings.directory)) == {"replaced", older, other} - {None}
         assert names_in(settings.directory / "replaced") == ["log", "state"]
 
 

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import mkdtemp
 
 import trio
 
@@ -148,8 +147,6 @@ class Advised:
         found, *_ = self.found(kind)
         commands = [shlex.split(line) for line in re.findall(r"`shardkv ([^`]*)`", found.advice)]
         assert commands, found
-        for old in re.findall(r"first move (\S+) elsewhere", found.advice):
-            shutil.move(old, mkdtemp(dir=self.folder.parent))
         printed = []
         with ExitStack() as stack:
             files = {file: os.open(file, os.O_PATH) for file in self.folder.parent.rglob("data.mdb")}

@@ -233,7 +233,7 @@ async def a_fourth_is_started(cluster: SimCluster) -> None:
     await change(Method.PEER_ADD, [3, 77])
     await group._start_empty(3)
     await cluster._world._until(lambda: group.peers[0].node.core.state.committed_membership.is_voter(3), 0.1)
-    assert group._incarnations[3] == 77
+    assert group._incarnations[3] == 78
     group.crash(3)
     await change(Method.PEER_REMOVE, [3])
     await waits("was removed, and no number is used twice")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import shutil
+import re
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +18,7 @@ from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster.files.claim import INSIDE, REPLACED
+from shardkv.tools.common.failure import warn
 
 OWN_NAMES = (
     "log",
@@ -138,23 +139,38 @@ def aside_place(directory: Path) -> Path:
 
 
 def set_aside(directory: Path) -> None:
-    """Take the peer's data out of use, and remove what was set aside the last time. After a crash, call it again."""
-    if not directory.exists():
+    """Take the peer's data out of use. Nothing is deleted. After a crash, call it again."""
+    if not (entries := _own_entries(directory)):
         return
-    place, entries = aside_place(directory), _own_entries(directory)
-    if place.parent == directory and not entries:
-        return
-    if place.exists():
-        shutil.rmtree(place)
+    place = aside_place(directory)
+    # A move into the directory that was interrupted goes on, so that one disk stays in one place.
+    is_begun = place.parent == directory and not any(os.path.lexists(place / entry.name) for entry in entries)
+    if not is_begun or (entries[0].name == "log" and _own_entries(place)):
+        keep_older(place)
     if place.parent != directory:
         directory.rename(place)
     else:
         with inheriting_owner(place):
-            place.mkdir(0o700)
+            place.mkdir(0o700, exist_ok=True)
         for entry in entries:
             entry.rename(place / entry.name)
         sync_directory(place)
     sync_directory(place.parent)
+
+
+def keep_older(place: Path) -> None:
+    """Free this name for newer data: NAME.replaced becomes NAME.1.replaced, then NAME.2.replaced. Lists all such copies."""
+    if not place.exists():
+        return
+    name, dot, ending = place.name.rpartition(".")
+    pattern = re.compile(rf"{re.escape(name + dot)}([0-9]+)\.{ending}")
+    older = {int(found[1]): one for one in place.parent.iterdir() if (found := pattern.fullmatch(one.name))}
+    number = max(older, default=0) + 1
+    older[number] = place.rename(place.with_name(f"{name}{dot}{number}.{ending}"))
+    sync_directory(place.parent)
+    for _, one in sorted(older.items()):
+        size = sum(file.lstat().st_blocks * 512 for file in one.rglob("*"))
+        warn(f"an older copy is kept until you delete it: {one} ({size / (1 << 20):,.1f} MiB)")
 
 
 def _own_entries(directory: Path) -> list[Path]:

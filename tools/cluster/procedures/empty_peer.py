@@ -30,7 +30,7 @@ from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.members import FIND_S, GroupMembers, change_members, find_members
+from shardkv.peer.members import FIND_S, GroupMembers, admit_disk, find_members
 from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
@@ -116,12 +116,12 @@ async def wait_for_disk(
 
 
 async def _decide(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId | None]:
-    await _require_own_address(rpc, settings, waiting)
+    await _require_own_address(rpc, settings, waiting, address_text(settings.peers[settings.peer]), "--peers")
     others = await _ask_others(rpc, settings)
     if FORMED in others.values():
         group = await find_members(rpc, settings.gid, map(address_text, settings.peers.values()))
         if group is not None and not group.membership.is_voter(settings.peer):
-            return await _join(rpc, settings, group)
+            return await _join(rpc, settings, group, waiting)
         if not settings.heal:
             raise _Wait("its group exists, so its disk is lost. Put that back, or start it with --heal")
         return await _heal(rpc, settings, waiting)
@@ -138,9 +138,10 @@ async def _decide(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> t
     return settings, None
 
 
-async def _require_own_address(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> None:
-    address = address_text(settings.peers[settings.peer])
-    place = f"{address}, which --peers names for peer {settings.peer}"
+async def _require_own_address(
+    rpc: RpcClient, settings: PeerSettings, waiting: Waiting, address: str, source: str
+) -> None:
+    place = f"{address}, which {source} names for peer {settings.peer}"
     try:
         reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
     except CallFailed as failed:
@@ -204,7 +205,9 @@ def _require_usable(settings: PeerSettings, incarnation: int) -> None:
         raise _Wait("its group was not made with these --incarnations")
 
 
-async def _join(rpc: RpcClient, settings: PeerSettings, group: GroupMembers) -> tuple[PeerSettings, LogId]:
+async def _join(
+    rpc: RpcClient, settings: PeerSettings, group: GroupMembers, waiting: Waiting
+) -> tuple[PeerSettings, LogId]:
     """Have the group accept a learner's disk. The learner is committed, so its number is used up: the call cannot add it
     again after a removal. The leader also refuses the call if the peer has become a voter."""
     peer, members, address = settings.peer, group.membership, address_text(settings.peers[settings.peer])
@@ -218,12 +221,14 @@ async def _join(rpc: RpcClient, settings: PeerSettings, group: GroupMembers) -> 
         add = command("shardkv peer add", settings.name, address=address)
         raise _Wait(f"it is not a member of its group yet: {first}run `{add}`")
     _require_usable(settings, incarnation)
+    if address not in (asked := members.awaited.get(peer, address), group.addresses.get(peer)):
+        await _require_own_address(rpc, settings, waiting, asked, "`shardkv peer add`")
+    learner = replace(settings, incarnations={**settings.incarnations, peer: incarnation})
     others = [at for other, at in group.addresses.items() if other != peer]
     try:
-        at = await change_members(rpc, settings.gid, others, Method.PEER_ADD, [peer, incarnation], HEAL_S)
+        return await admit_disk(rpc, learner, others, HEAL_S)
     except KvError as why:
         raise _Wait(f"it is a learner, and its group has not accepted its disk yet: {why}") from None
-    return replace(settings, incarnations={**settings.incarnations, peer: incarnation}), at
 
 
 async def _heal(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:

@@ -16,23 +16,26 @@ Each try uses a new incarnation.
 
 from __future__ import annotations
 
+import os
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import trio
 
 from shardkv.errors import Refused
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import peer_name, settings_file
+from shardkv.places import RUN_FOLDER, peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.types import NO_MAJORITY, LogId
 from shardkv.shell import command
-from shardkv.store.directory import has_owner, make_directory
-from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.files.peer_directory import aside_place, refuse_foreign, set_aside
+from shardkv.store.directory import has_owner, inheriting_owner, make_directory
+from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
+from shardkv.tools.cluster.files.peer_directory import aside_place, own_incarnation, refuse_foreign, set_aside
 from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
     Manifest,
@@ -43,6 +46,7 @@ from shardkv.tools.cluster.files.settings import (
 )
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.new_files import with_group
+from shardkv.tools.cluster.processes import LockHeld, take_lock
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network
 from shardkv.tools.cluster.remote.present import as_told
@@ -51,6 +55,7 @@ from shardkv.tools.cluster.remote.running import RunningCluster
 REPLACE_S = 20.0
 """How long the group may take to agree."""
 AGAIN_S = 0.2
+NOT_KNOWN = "the group may still give up the old disk: see `shardkv status`, or run this command again"
 
 
 async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLACE_S) -> LogId:
@@ -61,33 +66,66 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
     """
     if not cluster.folder.is_dir():
         raise WrongCall(f"{cluster.folder}: there is no such folder: name the one with the settings of {name} (--dir)")
-    if read_manifest(cluster.folder) is None:
-        _settings_there(cluster.folder, name)  # a wrong folder is not changed
-    with cluster.locked():
-        manifest = read_manifest(cluster.folder)
-        local = manifest is not None and manifest.local
-        settings = cluster.settings(name) if local else _settings_there(cluster.folder, name)
-        if settings.is_kvsrv:
-            raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
-        if manifest is not None and local and not manifest.groups[settings.gid].created:
-            raise ClusterError(f"{name} is not made yet: run `shardkv up`")
-        if has_owner(settings.directory / "log", strict=True) or (local and cluster.process(name).is_running()):
-            kill = command("shardkv peer kill", name, dir=cluster._as_given)
-            raise WrongCall(f"{name} runs: end it first" + (f" (`{kill}`)" if local else ""))
-        refuse_foreign(settings)
-        aside_place(settings.directory)  # raises now, before the group is asked
-        if manifest is not None and local:
-            manifest.write_settings(cluster.folder, settings.gid, cluster.routes)  # the same for a mistake in a file
+    manifest = read_manifest(cluster.folder)
+    local = manifest is not None and manifest.local
+    read = cluster.settings if local else partial(_settings_there, cluster.folder)
+    settings = read(name)
+    if settings.is_kvsrv:
+        raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
+    if manifest is not None and local and not manifest.groups[settings.gid].created:
+        raise ClusterError(f"{name} is not made yet: run `shardkv up`")
+    fate = "nothing was changed"
+    # Where `peer start` works, the directory's lock is free while the group is asked: it may need that command.
+    with disk_lock(cluster, name) if local else cluster.locked(), if_interrupted(lambda: fate):
+        async with cluster._in_turn() if local else nullcontext():
+            _require_unused(cluster, settings, local)
+            if local:  # a mistake in a file raises now, before the group is asked
+                cluster.manifest.write_settings(cluster.folder, settings.gid, cluster.routes)
         listed = cluster.addresses().values() if manifest is not None and manifest.cluster == settings.cluster else ()
+        fate, old = NOT_KNOWN, own_incarnation(settings)
         async with network(settings.cluster, settings.secret) as rpc:
-            settings, at = await agreed_disk(rpc, settings, [*settings.controllers, *listed], limit_s, cluster.tell)
-        _make(cluster, manifest, settings, at)
+            settings, at = await agreed_disk(
+                rpc, settings, [*settings.controllers, *listed], limit_s, cluster.tell, f"; {fate}"
+            )
+        fate = f"the group has given up the old disk of {name}: run this command again"
+        async with cluster._in_turn() if local else nullcontext():
+            if own_incarnation(read(name)) not in (old, None):
+                raise ClusterError(f"{name} has got another disk meanwhile, which stays: see `shardkv status`")
+            _require_unused(cluster, settings, local, f"; {fate}")
+            _make(cluster, read_manifest(cluster.folder), settings, at)
+            fate = f"{name} has its new disk: `shardkv status` shows whether it runs"
+            if local:
+                cluster.start_one(name, UpReport())
         if local:
-            cluster.start_one(name, UpReport())
             await cluster.process(name).wait_event("listening", limit_s)
         else:
             cluster.tell(f"start it: `{command('shardkv serve', settings_file(cluster.folder, name))}`")
     return at
+
+
+@contextmanager
+def disk_lock(cluster: LocalCluster, name: str) -> Iterator[None]:
+    """Only one command at a time gets a disk for a peer of `shardkv up`. A second would shut out that of the first."""
+    with inheriting_owner(cluster.folder / RUN_FOLDER):
+        (cluster.folder / RUN_FOLDER).mkdir(exist_ok=True)
+    try:
+        lock = take_lock(cluster.folder / RUN_FOLDER / f"disk-{name}.lock")
+    except LockHeld:
+        raise ClusterError(f"another shardkv command adds or replaces {name} now") from None
+    try:
+        yield
+    finally:
+        os.close(lock)
+
+
+def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, then: str = "") -> None:
+    """Raise unless the peer's directory can be set aside."""
+    name = settings.name
+    if has_owner(settings.directory / "log", strict=True) or (local and cluster.process(name).is_running()):
+        kill = command("shardkv peer kill", name, dir=cluster._as_given)
+        raise WrongCall(f"{name} runs: end it first" + (f" (`{kill}`)" if local else "") + then)
+    refuse_foreign(settings)
+    aside_place(settings.directory)
 
 
 def _settings_there(folder: Path, name: str) -> PeerSettings:
@@ -122,10 +160,15 @@ async def with_present_members(rpc: RpcClient, settings: PeerSettings, seeds: Se
 
 
 async def agreed_disk(
-    rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str], limit_s: float, tell: Callable[[str], None]
+    rpc: RpcClient,
+    settings: PeerSettings,
+    seeds: Sequence[str],
+    limit_s: float,
+    tell: Callable[[str], None],
+    doubt: str = "",
 ) -> tuple[PeerSettings, LogId]:
     """Ask the group until it accepts a new incarnation. Returns the settings with it, and the position up to which
-    the new disk must recover. Raises `ClusterError`."""
+    the new disk must recover. Raises `ClusterError`, which ends with `doubt` if a leader was asked."""
     gid, peer, name, tried = settings.gid, settings.peer, settings.name, 0
     why = f"group {gid} has no leader that a majority without {name} follows"
     settings = await with_present_members(rpc, settings, seeds)
@@ -150,7 +193,7 @@ async def agreed_disk(
             except CallFailed as failed:
                 why = str(failed)
             await trio.sleep(AGAIN_S)
-    raise ClusterError(f"{name} was not replaced: {why}")
+    raise ClusterError(f"{name} was not replaced: {why}" + (doubt if tried else ""))
 
 
 def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
@@ -160,8 +203,10 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
     folder, gid = cluster.folder, settings.gid
     set_aside(settings.directory)
     if manifest is not None and manifest.local:
-        for peer, incarnation in settings.incarnations.items():
-            manifest = manifest.with_group(gid, manifest.groups[gid].with_incarnation(peer, incarnation))
+        for peer, listed in manifest.groups[gid].incarnation_by_peer.items():
+            told = settings.incarnations.get(peer, 0)
+            newest = told if peer == settings.peer else max(listed, told)  # it may be newer by now
+            manifest = manifest.with_group(gid, manifest.groups[gid].with_incarnation(peer, newest))
         write_manifest(folder, manifest)
         manifest.write_settings(folder, gid, cluster.routes)
     else:

@@ -94,7 +94,7 @@ def scope_of(paths: Iterable[Path]) -> Scope:
         aside += [one for one in inside if one.name.endswith((REPLACED, REMOVED))]
         lost += sorted({*filter(_is_empty, inside), *(one for folder in own for one in _absent(folder))} - {*aside})
         found = [one for one in inside if one not in aside and one not in lost]
-        aside += [one / INSIDE for one in found if _is_peer(one / INSIDE)]
+        aside += [old for one in found for old in (one / INSIDE, *sorted(one.glob(f"*{REPLACED}"))) if _is_peer(old)]
         places |= dict.fromkeys(found if found or lost else [path])
     read = {os.path.realpath(folder.path) for folder in folders} | {os.path.realpath(one.parent) for one in places}
     return Scope(
@@ -164,15 +164,9 @@ def start_command(place: Path) -> str:
 
 
 def replace_command(place: Path, name: str) -> str:
-    """The words for giving the peer `name` a new disk in this directory. That deletes what was kept the last time."""
+    """The words for giving the peer `name` a new disk in this directory."""
     replace = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
-    kept = [one for one in (place.with_name(place.name + REPLACED), place / INSIDE) if _is_peer(one)]
-    return replace + move_first(kept) + (f", then {start_command(place)}" if is_served(place) else "")
-
-
-def move_first(kept: Iterable[Path]) -> str:
-    """The words after a command that would delete these old disks."""
-    return "".join(f" (first move {one} elsewhere: it would be deleted)" for one in kept)
+    return replace + (f", then {start_command(place)}" if is_served(place) else "")
 
 
 def _each_once(places: list[Path]) -> tuple[Path, ...]:

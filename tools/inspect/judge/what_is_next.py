@@ -5,13 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.files.claim import INSIDE, REMOVED
 from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, unfinished
-from shardkv.tools.inspect.ask.scope import Scope, move_first
+from shardkv.tools.inspect.ask.scope import Scope
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding
 from shardkv.tools.inspect.judge.member_check import Members
@@ -60,11 +58,10 @@ def what_is_next(
         now = replace(now, unstarted=folder.unstarted, down=now.down | {0}, on_disk=on_disk)
     levels = {gid: max((log.facts.level for log in group.logs), default=0) for gid, group in members.groups.items()}
     now = replace(now, levels={gid: level for gid, level in levels.items() if level and gid in {0, *now.members}})
-    kept = [one for one in scope.aside if now.local and one.suffix != REMOVED and _is_a_controllers(one)]
-    steps = []
-    for step in unfinished(now):
-        advice = step.advice + move_first(kept) * (step.kind == "renew")
-        steps.append(Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=advice))
+    steps = [
+        Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=step.advice)
+        for step in unfinished(now)
+    ]
     return [*steps, *_not_served(now, members, known), *_old_level(now)]
 
 
@@ -77,10 +74,6 @@ def _await_their_start(incarnations: Sequence[int], disks: Sequence[Disk], are_d
     elected = any(shape and shape.last.index > 1 and shape.incarnation >= min(incarnations) for shape in shapes)
     rebuilt = not are_down and any(disk.facts and disk.facts.epoch for disk in disks)
     return all(map(is_renewed, incarnations)) and not elected and not rebuilt
-
-
-def _is_a_controllers(old: Path) -> bool:
-    return gid_in(old.parent.name if old.name == INSIDE else old.stem) == 0
 
 
 def _without_a_majority(members: Members, found: Sequence[Finding]) -> frozenset[int]:

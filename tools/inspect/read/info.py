@@ -37,7 +37,8 @@ WRONG_MAX = 10
 KEYS = (
     *("name", "directory", "running", "cluster", "gid", "peer", "incarnation", "format", "engine", "store", "boot"),
     *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
-    *("membership", "learners", "intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
+    *("membership", "learners", "additions"),
+    *("intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
     *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past"),
 )
 """The keys of `info --json`, in their order. Then come the sizes of log and state."""
@@ -113,6 +114,7 @@ def heading(peer: OpenPeer) -> Row:
             applied, at_applied, state_hash = read_applied(view.meta)
             found |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
             members = at_applied if at_applied.voters else members
+    found["additions"] = [[one.id, one.address] for one in members.additions] or None
     return found | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
 

@@ -227,6 +227,8 @@ def _fate_of(peer: int, old: Membership, new: Membership) -> str:
     if peer not in new.peers:
         return "removed"
     role = "a voter" if new.is_voter(peer) else "a learner"
+    if (added := new.addition_of(peer)) and not added.disk and not old.addition_of(peer):
+        return f"added as {role} at {added.address}"
     if peer not in old.peers:
         return f"added as {role}"
     if old.is_voter(peer) != new.is_voter(peer):

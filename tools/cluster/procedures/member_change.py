@@ -1,0 +1,153 @@
+"""What `shardkv peer add` and `peer remove` ask of a group. It needs no files, so the simulator runs it too.
+
+**The rule**: the leader decides, at the moment of the change. What a peer has told before only chooses the request.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import trio
+
+from shardkv.errors import Refused, Unavailable
+from shardkv.peer.members import GroupMembers, admit_disk, change_members
+from shardkv.peer.settings import PeerSettings
+from shardkv.places import peer_name
+from shardkv.protocol import Method
+from shardkv.raftlog import features
+from shardkv.raftlog.member_rules import added_elsewhere
+from shardkv.raftlog.types import NEEDS_UPGRADE, LogId
+from shardkv.tools.cluster.errors import ClusterError, Tell, WrongCall, if_interrupted
+from shardkv.tools.cluster.remote.health import STILL_COUNTS, GroupHealth
+from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses
+from shardkv.tools.cluster.remote.running import RunningCluster
+from shardkv.tools.cluster.remote.survey import survey_group
+
+AGREE_S = 30.0
+"""How long a group may take to commit a change."""
+CONFIRM_S = 5.0
+"""How long it may take to confirm that a peer is a voter already."""
+ASK_AGAIN_S = 0.05
+GO_ON = "see `shardkv status`, or run this command again"
+
+
+class MemberChange:
+    """A change of one peer. Its methods raise `ClusterError`, and `Refused` if the group does not allow it."""
+
+    def __init__(self, remote: RunningCluster, gid: int, peer: int, tell: Tell, warn: Tell) -> None:
+        self.remote, self.gid, self.peer, self.name = remote, gid, peer, peer_name(gid, peer)
+        self._tell, self._warn = tell, warn
+        self.fate = "nothing was changed"
+        """What becomes of the change if the command ends now."""
+
+    @contextmanager
+    def telling_fate(self) -> Iterator[None]:
+        """Ctrl-C and timeouts in this block say what becomes of the change."""
+        try:
+            with if_interrupted(lambda: self.fate):
+                yield
+        except Unavailable as error:
+            raise ClusterError(f"{error}; {self.fate}") from error
+
+    async def members(self, since: int = 0) -> GroupMembers:
+        """The members as of this index, or later."""
+        listed = self.remote.known.listed[self.gid].values()
+        with trio.move_on_after(AGREE_S):
+            while True:
+                found = await self.remote.members(self.gid)
+                if found is not None and found.commit >= since:
+                    return found
+                if not since:
+                    statuses = await peer_statuses(self.remote.rpc, {address: address for address in listed})
+                    if statuses and all("members" not in status for status in statuses.values()):
+                        raise WrongCall(NEEDS_UPGRADE)
+                    if not statuses:
+                        break
+                await trio.sleep(ASK_AGAIN_S)
+        raise Unavailable(f"group {self.gid} does not answer at {', '.join(listed)}")
+
+    async def _commit(
+        self, found: GroupMembers, method: Method, *args: object, limit_s: float = AGREE_S
+    ) -> GroupMembers:
+        addresses = list(found.addresses.values())
+        at = await change_members(self.remote.rpc, self.gid, addresses, method, [self.peer, *args], limit_s)
+        return await self.members(at.index)
+
+    async def add(self, found: GroupMembers, address: str) -> GroupMembers:
+        """Make the peer a member at this address, unless it is one. Returns the members afterwards."""
+        members, peer = found.membership, self.peer
+        if (recorded := members.addition_of(peer)) is not None:
+            if address != (present := found.addresses.get(peer, recorded.address)):
+                raise WrongCall(added_elsewhere(peer, present))
+            address = recorded.address  # it may have moved since
+        elif peer in members.peers and members.level < features.RECORDED_REQUESTS:
+            return found
+        lowest = min(voter.incarnation for voter in members.voters)  # see `Membership.is_near`
+        request = members.incarnation_of(peer) or lowest + secrets.randbelow(1 << 16), address, 0
+        if members.is_voter(peer):
+            try:
+                return await self._commit(found, Method.PEER_ADD, *request, limit_s=CONFIRM_S)
+            except Unavailable:
+                self._warn(f"no leader of group {self.gid} confirms that {self.name} is a voter: see `shardkv status`")
+                return found
+        if peer not in members.peers:
+            self._tell(f"group {self.gid} takes {self.name} as a learner")
+        self.fate = f"it is not known whether {self.name} is added: {GO_ON}"
+        found = await self._commit(found, Method.PEER_ADD, *request)
+        self.fate = f"{self.name} stays a learner: run this command again, or `shardkv peer remove`"
+        return self.still_member(found)
+
+    def still_member(self, found: GroupMembers) -> GroupMembers:
+        """`found`, if it has the peer."""
+        if self.peer not in found.membership.peers:
+            raise ClusterError(f"{self.name} was removed meanwhile")
+        return found
+
+    async def admit(self, found: GroupMembers, settings: PeerSettings) -> tuple[PeerSettings, LogId]:
+        """See `admit_disk`."""
+        return await admit_disk(self.remote.rpc, settings, list(found.addresses.values()), AGREE_S)
+
+    async def until_it_votes(self, found: GroupMembers, check: Callable[[], None] = lambda: None) -> None:
+        """There is no time limit: a large state takes long. `check` raises if waiting is of no use."""
+        self._tell(f"{self.name} catches up; it becomes a voter also if this command is ended")
+        self.fate = f"the change continues, and {self.name} votes when it has caught up: {GO_ON}"
+        while not (members := found.membership).is_voter(self.peer):
+            check()
+            status = (
+                await peer_status(self.remote.rpc, found.addresses[self.peer]) if self.peer in found.reached else None
+            )
+            if status is not None and status["incarnation"] < dict(members.learners)[self.peer]:
+                raise ClusterError(
+                    f"{self.name} runs from a disk that a later first start has shut out: "
+                    "stop it, move its data away, and start it as a new peer"
+                )
+            await trio.sleep(ASK_AGAIN_S)
+            found = self.still_member(await self.members(found.commit))
+
+    async def remove(self, found: GroupMembers) -> GroupMembers:
+        """Remove the peer, unless that is done. Returns the members afterwards."""
+        if not found.membership.has_removed(self.peer):
+            refuse_if_needed(await survey_group(self.remote, self.gid), self.peer)
+            self._tell(f"group {self.gid} removes {self.name}")
+            self.fate = f"it is not known whether {self.name} is removed: {GO_ON}"
+            found = await self._commit(found, Method.PEER_REMOVE)
+        self.fate = f"{self.name} is removed: run this command again to update the files"
+        return found
+
+
+def refuse_if_needed(group: GroupHealth, peer: int) -> None:
+    """Raise `Refused` if the group works only with this peer. The leader checks that too, and at the last moment. But it
+    also counts a voter that answers and is far behind, or has diverged."""
+    staying = group.voters - {peer}
+    if group.leader is None or peer not in group.working or not staying or group.survives(removed=peer) >= 0:
+        return
+    problems = ", ".join(
+        f"{peer_name(group.gid, other)} ({min(group.problems[other].keys() - STILL_COUNTS).value})"
+        for other in sorted(staying - group.working)
+    )
+    raise Refused(
+        f"without {peer_name(group.gid, peer)}, only {len(staying & group.working)} of {len(staying)} voters would work, "
+        f"which is no majority: first bring back or remove {problems}"
+    )
