@@ -97,3 +97,14 @@ async def test_without_controllers_the_outcome_is_not_known(cluster, client) -> 
 
     with pytest.RaisesGroup(pytest.RaisesExc(Maybe, match="not known whether")):
         await together(cluster, partial(carry_out, moved(client, 0, 2), 2), crash)
+
+
+def test_a_change_that_is_just_beginning_at_the_deadline_continues() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=2)
+        client = cluster.controller_client()
+        with pytest.raises(Maybe, match="change 2 continues"):  # the controller is still calling the silent group
+            await carry_out(joined(client, 2, cluster._servers(2)), 0.3)
+        assert not (await client.status())["cancelled"]
+
+    simulate(body)

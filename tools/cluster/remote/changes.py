@@ -126,15 +126,19 @@ def _continues(num: int, request: bytes = b"") -> Maybe:
 
 
 async def _give_up(client: ControllerClient, request: bytes) -> int | KvError:
-    """Stop waiting for a request, and cancel it if it has not begun. The controllers record that, so a late copy
+    """Stop waiting for a request, and cancel it if it is still queued. The controllers record that, so a late copy
     starts nothing. Returns the number of its configuration if it is done, or else the error that says what becomes of it."""
     show = command("shardkv ctrl request", request.hex())
     with trio.move_on_after(LAST_CALLS_S), suppress(KvError):
         state, num, why = await client.request_state(request)
-        if state is RequestState.WAITS:
-            if num := await client.cancel(request):
-                return Maybe(f"change {num} had just begun, and was asked to stop: `{show}` shows how it ends")
-            return Unavailable("the change had not begun, and was dropped: `shardkv ctrl status` shows what runs")
+        while state is RequestState.WAITS:
+            status = await client.status()
+            if request in status["waiting"] and status["next"] > status["current"]:
+                if num := await client.cancel(request):
+                    return Maybe(f"change {num} had just begun, and was asked to stop: `{show}` shows how it ends")
+                return Unavailable("the change had not begun, and was dropped: `shardkv ctrl status` shows what runs")
+            await trio.sleep(POLL_S)  # it is its turn
+            state, num, why = await client.request_state(request)
         if state is not RequestState.UNKNOWN:
             return _continues(num, request) if state is RequestState.RUNS else Refused(why) if why else num
     return Maybe(f"it is not known whether the change has begun: `{show}` shows that")
