@@ -45,7 +45,7 @@ STORIES = ("what-happened.md",)
 CLUSTER = ("inspect.md", "point-in-time.md", "disk-failure.md", "backup.md", "moving-shards.md")
 """Pages on a running cluster in shardkv-data, in an order in which one cluster does for all."""
 
-NEEDS = {"powercut.md": "strace", "testing-servers.md": "strace"}
+NEEDS = {"crash-sweeps.md": "strace", "powercut.md": "strace", "testing-servers.md": "strace"}
 """Pages that need a program which may be missing."""
 
 OWN_ADDRESSES = (

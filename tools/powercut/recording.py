@@ -333,7 +333,7 @@ class _Watcher:
             return os.path.normpath(text)
         base = call.arguments.partition(", ")[0]
         folder = self._process.folder
-        if call.name.rstrip("2").endswith("at") and base != "AT_FDCWD":
+        if base.isdigit():
             opened = self._process.files.get(int(base))
             folder = opened.path if opened else ""
         return os.path.normpath(f"{folder}/{text}") if folder else ""

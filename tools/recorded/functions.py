@@ -96,7 +96,8 @@ class Failure(NamedTuple):
         told.stack[:] = [frame for frame in told.stack if not frame.filename.startswith(OUR_FILES)]
         classes = [_label(kind) for kind in type(error).__mro__]
         ends_test = isinstance(error, NotSimulated | Misuse) or not is_failure(error)
-        return cls(ending.error, ending.cause, "".join(told.format()), str(error), classes, ends_test)
+        stack = "".join(told.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
+        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test)
 
     def error(self) -> BaseException:
         """In the test: an exception of the same class, or of the nearest base class that a message is enough for."""

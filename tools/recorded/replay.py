@@ -65,8 +65,7 @@ class Replay:
         self._names, self._log = Names(), CallLog()
         self._nodes: dict[int | None, Node] = {tape.ROOT: self._names.root}
         self._paths: dict[int | None, str] = {tape.ROOT: "."}
-        self._running: set[int] = set()
-        self._beside: dict[int, set[int]] = {}  # for a sync, the calls that had not ended when it began
+        self._when: dict[tuple[int, tape.Moment], int] = {}
         self._name_calls: dict[int, int] = {}
         self._since_sync: dict[File, list[tape.Step]] = {}
         self._half: list[tuple[int, str, int | None]] = []
@@ -80,7 +79,7 @@ class Replay:
 
     def _take(self, step: tape.Step) -> None:
         begins, action = step.moment is tape.BEGIN, step.action
-        (self._running.add if begins else self._running.discard)(step.call)
+        self._when.setdefault((step.call, step.moment), len(self._when))
         if self._is_ready and begins and not isinstance(action, tape.Sync):
             self.has_changed |= _changes(step)
             self._gaps.update([ONE_SIDED] if self._names.unsynced_targets else [])
@@ -94,11 +93,10 @@ class Replay:
                 self._change(step, action)
             case tape.Names() if begins:
                 self._name(step, action)
-            case tape.Sync() if begins:
-                self._beside[step.call] = set(self._running)
-            case tape.Sync(node):
+            case tape.Sync(node) if not begins:
+                began = self._when[step.call, tape.BEGIN]
                 self._say(step, f"fsync {self._paths[node]}")
-                self._sync(self._nodes[node], lambda call: call < step.call and call not in self._beside[step.call])
+                self._sync(self._nodes[node], lambda call: self._when.get((call, tape.END), began) < began)
             case tape.Mark(text) if begins and text == READY:
                 for file in list(self._since_sync):
                     self._sync(file, lambda _: True)

@@ -25,7 +25,7 @@ from shardkv.tools.recorded.functions import Failure, Function, Misuse, call, re
 from shardkv.tools.recorded.lines import mark_lines
 from shardkv.tools.recorded.memory import Memory
 from shardkv.tools.recorded.replay import Owed, Replay, points
-from shardkv.tools.recorded.watcher import ACKNOWLEDGED, LINE, READY, RETURNED, CheckWatcher, Watcher
+from shardkv.tools.recorded.watcher import ACKNOWLEDGED, LINE, READY, RETURNED, CheckWatcher, Watcher, first_mark
 from shardkv.tools.simnet.base.current import playing
 from shardkv.tools.simnet.disk.states import DiskState
 from shardkv.tools.simnet.one_call import NOT_STRICT, SHOWN, keep_only, takes_returned
@@ -141,10 +141,14 @@ class Trial:
         def mark(text: str) -> None:
             marks.write(os.fsencode(text))
 
+        def marked() -> object:
+            mark(first_mark())
+            return function(mark)
+
         __tracebackhide__ = True
         with tempfile.NamedTemporaryFile(prefix="trace-") as trace, Path(os.devnull).open("wb", 0) as marks:
             watcher = kind(self.forks.folder, tree, marks.fileno())
-            result = self.forks.record(partial(function, mark), Path(trace.name), marks.fileno(), kind.also)
+            result = self.forks.record(marked, Path(trace.name), marks.fileno(), kind.also)
             try:
                 if not isinstance(result, Failure):
                     watcher.read(Path(trace.name))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 from collections.abc import Iterator
@@ -14,8 +15,15 @@ from shardkv.tools.powercut.program import FILES_BYTES_MAX
 from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace, Call, _Open, _Process, _Watcher, calls
 from shardkv.tools.recorded.folder import Tree, descriptors, is_in
 
-LINE, READY, ACKNOWLEDGED, RETURNED = "LRAE"
+INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED = "ILRAE"
 """The first character of a mark. After `READY`, the program is crashed."""
+
+
+def first_mark() -> str:
+    """What the fork has open. The test cannot tell, because libraries close descriptors when a process forks."""
+    return INHERITED + json.dumps(
+        [(number, path, os.get_inheritable(number)) for number, path in descriptors().items()]
+    )
 
 
 def _lines(trace: Path) -> Iterator[str]:
@@ -24,13 +32,12 @@ def _lines(trace: Path) -> Iterator[str]:
 
 
 class Watcher(_Watcher):
-    """It is made just before the fork, which writes its marks to the descriptor `marks`."""
+    """The fork writes its marks to the descriptor `marks`."""
 
     also: tuple[str, ...] = ("sendto", "sendmsg", "bind")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
-        files = {number: _Open(path=path, marks=number == marks) for number, path in descriptors().items()}
-        super().__init__(str(folder), None, _Process(str(folder), files))
+        super().__init__(str(folder), None, _Process(str(folder), {marks: _Open(marks=True)}))
         self.lines: dict[int, str] = {}
         """By call."""
         self.targets: dict[int, str] = {}
@@ -41,9 +48,8 @@ class Watcher(_Watcher):
         self._line_of: dict[int, str] = {}  # by thread; 0 has the latest
         self._made_outside: set[str] = set()
         self._mapped: set[int | None] = set()
-        self._output = {files[number].path for number in (1, 2) if number in files}
         logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
-        self._output |= {getattr(one, "baseFilename", "") for one in logs}
+        self._output = {getattr(one, "baseFilename", "") for one in logs}
         self.steps += [Step(-1, moment, action) for action in self._existing(before) for moment in Moment]
 
     def _existing(self, before: Tree) -> list[Action]:
@@ -64,7 +70,7 @@ class Watcher(_Watcher):
 
     def read(self, trace: Path) -> None:
         """Raises `BadTrace`."""
-        for begins, call in calls(_lines(trace)):
+        for begins, call in self._in_real_order(calls(_lines(trace))):
             count = len(self.steps)
             self.take(begins, call)
             if begins and len(self.steps) > count:
@@ -74,6 +80,32 @@ class Watcher(_Watcher):
         if max(self._sizes.values(), default=0) > FILES_BYTES_MAX:
             raise BadTrace(f"a file has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
         self.steps = [one for one in self.steps if not self._is_rebuilt(one.action)]
+
+    def _in_real_order(self, moments: Iterator[tuple[bool, Call]]) -> Iterator[tuple[bool, Call]]:
+        """A trace does not tell which of two overlapping appends came first, but the file does. So a write begins just
+        before its end, after those whose bytes are before its own."""
+        waiting: list[Call] = []
+        for begins, call in moments:
+            if begins and call.name in ("write", "writev") and self._file_of(call).node:
+                waiting.append(call)
+                continue
+            while call in waiting:
+                first = call if len(waiting) == 1 else next(filter(self._is_next, [call, *waiting]), call)
+                waiting.remove(first)
+                yield True, first
+            yield begins, call
+        yield from ((True, call) for call in waiting)
+
+    def _file_of(self, write: Call) -> _Open:
+        return self._processes.get(write.thread, self._first).files.get(write.descriptor(), _Open())
+
+    def _is_next(self, write: Call) -> bool:
+        opened = self._file_of(write)
+        if opened.node and Path(opened.path).is_file():
+            with suppress(OSError), open(opened.path, "rb", 0) as file:
+                file.seek(self._sizes[opened.node] if opened.append else opened.offset)
+                return file.read(write.result) == b"".join(write.strings())[: write.result]
+        return True
 
     def _is_rebuilt(self, action: Action) -> bool:
         """The states of `SHARED_FILES` would only crowd out others."""
@@ -141,6 +173,11 @@ class Watcher(_Watcher):
         text = os.fsdecode(call.strings()[0])
         if text == READY:
             self.threads.clear()
+        elif text[0] == INHERITED:
+            for number, path, is_kept in json.loads(text[1:]):
+                self._process.set(number, _Open(path=path, marks=number == call.descriptor()), not is_kept)
+                self._output.update([path] * (number in (1, 2)))
+            return []
         elif text[0] == LINE:
             self._line_of[call.thread] = self._line_of[0] = text[1:]
             return []

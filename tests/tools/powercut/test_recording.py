@@ -119,6 +119,11 @@ def test_a_rename_into_another_directory_changes_both() -> None:
     assert found[4:] == [Names(2, (("b", 1),), 0), Names(0, (("a", None),), 2), Sync(1)]
 
 
+def test_creat_takes_a_relative_path() -> None:
+    relative = steps(f"1 chdir({hexed('/r')}) = 0", f"1 creat({hexed('a')}, 0666) = 3")
+    assert relative == steps(f"1 chdir({hexed('/r')}) = 0", f"1 creat({hexed('/r/a')}, 0666) = 3") != []
+
+
 def test_a_symbolic_link_that_is_removed_again_is_no_matter() -> None:
     assert steps(f"1 symlink({hexed('a')}, {hexed('/r/b')}) = 0", f"1 unlink({hexed('/r/b')}) = 0") == []
 

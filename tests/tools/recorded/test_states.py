@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,13 +15,14 @@ from shardkv.testing import NotSimulated
 from shardkv.tools.powercut.disk import BEGIN, END, Mark, Names, New, Step, Sync, Write
 from shardkv.tools.recorded.forks import Forks
 from shardkv.tools.recorded.replay import Owed, Replay
-from shardkv.tools.recorded.watcher import READY
+from shardkv.tools.recorded.watcher import READY, Watcher
 from tests.support.pages import ROOT
 from tests.tools.recorded.corpus import CASES, sync
 from tests.tools.simnet.brute_force import do, drawn, files_in, prepare
 
 
 @pytest.mark.system
+@pytest.mark.timeout(900)
 @pytest.mark.usefixtures("sweep")
 def test_a_user_who_is_not_root_gets_the_right_verdicts():
     command = [sys.executable, "-m", "tests.tools.recorded.verdicts"]
@@ -56,6 +58,32 @@ def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, lef
     steps.append(steps.pop(-3))
     replay = Replay(SimpleNamespace(steps=steps, lines={}, targets={}), Owed(), set()).to(len(steps))
     assert {replay.tree(state).get("f", [None])[0] for state in replay.states()} == left
+
+
+@pytest.mark.parametrize("real", [b"ab", b"ba"])
+def test_overlapping_appends_get_the_order_that_the_file_has(folder, tmp_path, real):
+    (folder / "f").write_bytes(real)
+    (trace := tmp_path / "trace").write_text(
+        '1 open("\\x66", O_WRONLY|O_CREAT|O_APPEND) = 9\n'
+        '1 write(9, "\\x61", 1 <unfinished ...>\n'
+        '2 write(9, "\\x62", 1) = 1\n'
+        "1 <... write resumed>) = 1\n"
+    )
+    (watcher := Watcher(folder, {}, -1)).read(trace)
+    assert Replay(watcher, Owed(), set()).to(len(watcher.steps)).tree()["f"].content == real
+
+
+@pytest.mark.system
+def test_threads_may_append_to_one_file(sweep):
+    def append(letter):
+        with open("log", "ab", 0) as file:
+            file.writelines(f"{letter}{number};".encode() for number in range(30))
+
+    def action():
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(append, "abc"))
+
+    assert "a sample of 1 " in sweep(None, action, lambda: Path("log").read_text().count(";") == 90, runs=1)
 
 
 def many_files(count):

@@ -70,10 +70,10 @@ def test_the_example_of_the_readme_needs_both_of_its_syncs() -> None:
 
 def test_the_report_is_that_of_the_page() -> None:
     with pytest.raises(AssertionError) as raised:
-        run_example(example("docs/testing/crash-sweeps.md", "test_current.py"), "test_current.py")
+        run_example(example("docs/testing/simulated-crashes.md", "test_current.py"), "test_current.py")
     assert (
         re.sub(r"/\S+/", "/tmp/world-0lzvmx3p/", str(raised.value))
-        in (ROOT / "docs/testing/crash-sweeps.md").read_text()
+        in (ROOT / "docs/testing/simulated-crashes.md").read_text()
     )
 
 
