@@ -102,8 +102,7 @@ async def _prepare(folder: Path) -> Addresses:
     if are_lost(cluster):
         await renew_controllers(cluster, last_check=still_lost)
     elif cluster.manifest.local and cluster.running():
-        with cluster.locked(there=True):
-            await start_controllers(cluster)
+        await start_controllers(cluster)
     manifest = cluster.manifest
     return {gid: manifest.addresses(gid) for gid, group in manifest.groups.items() if gid and group.active}
 

@@ -292,7 +292,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     @contextmanager
     def _task_lock(self, name: str, mode: int, refusal: str = "") -> Iterator[None]:
-        """A lock for one long task, which keeps nobody from starting or stopping peers. Take it under the directory's."""
+        """A lock for one long task, which keeps nobody from starting or stopping peers."""
         path = self.folder / RUN_FOLDER / f"{name}.lock"
         with inheriting_owner(path.parent, path):
             path.parent.mkdir(exist_ok=True)

@@ -95,7 +95,8 @@ async def renew_controllers(
         if addresses:
             raise WrongCall("--ctrl is for a cluster of `shardkv init`")
         await _renew_here(cluster, manifest.with_group(0, _renewed(manifest.groups[0])))
-        return []
+    await start_controllers(cluster)
+    return []
 
 
 def _renewed(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
@@ -131,14 +132,14 @@ async def _renew_here(cluster: LocalCluster, manifest: Manifest) -> None:
     cluster._create_data(manifest, 0, level)
     manifest.write_settings(folder, 0, cluster.routes)
     write_manifest(folder, manifest.with_group(0, replace(manifest.groups[0], created=True)))
-    await start_controllers(cluster)
 
 
 async def start_controllers(cluster: LocalCluster) -> None:
     """Start those of a cluster of `up` that do not run, and wait until they have a leader."""
     report = UpReport()
-    for name in cluster.manifest.names(0):
-        cluster.start_one(name, report)
+    async with cluster._in_turn():
+        for name in cluster.manifest.names(0):
+            cluster.start_one(name, report)
     await cluster.leader(0, USABLE_S)
 
 

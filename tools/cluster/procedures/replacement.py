@@ -16,10 +16,10 @@ Each try uses a new incarnation.
 
 from __future__ import annotations
 
-import os
+import fcntl
 import secrets
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,12 +28,12 @@ import trio
 
 from shardkv.errors import Refused
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import RUN_FOLDER, peer_name, settings_file
+from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.types import NO_MAJORITY, LogId
 from shardkv.shell import command
-from shardkv.store.directory import has_owner, inheriting_owner, make_directory
+from shardkv.store.directory import has_owner, make_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
 from shardkv.tools.cluster.files.peer_directory import aside_place, own_incarnation, refuse_foreign, set_aside
 from shardkv.tools.cluster.files.settings import (
@@ -46,7 +46,6 @@ from shardkv.tools.cluster.files.settings import (
 )
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.new_files import with_group
-from shardkv.tools.cluster.processes import LockHeld, take_lock
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network
 from shardkv.tools.cluster.remote.present import as_told
@@ -103,19 +102,9 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
     return at
 
 
-@contextmanager
-def disk_lock(cluster: LocalCluster, name: str) -> Iterator[None]:
+def disk_lock(cluster: LocalCluster, name: str) -> AbstractContextManager[None]:
     """Only one command at a time gets a disk for a peer of `shardkv up`. A second would shut out that of the first."""
-    with inheriting_owner(cluster.folder / RUN_FOLDER):
-        (cluster.folder / RUN_FOLDER).mkdir(exist_ok=True)
-    try:
-        lock = take_lock(cluster.folder / RUN_FOLDER / f"disk-{name}.lock")
-    except LockHeld:
-        raise ClusterError(f"another shardkv command adds or replaces {name} now") from None
-    try:
-        yield
-    finally:
-        os.close(lock)
+    return cluster._task_lock(f"disk-{name}", fcntl.LOCK_EX, f"adds or replaces {name} now")
 
 
 def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, then: str = "") -> None:
