@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import operator
 import os
 import sys
@@ -22,7 +23,7 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
+from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
 from shardkv.tools.inspect.judge.timeline import configurations
@@ -121,12 +122,16 @@ class Peer:
     again. 0 if it has none of them, or no log. None if state/ cannot be read."""
 
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
-        """The entries from `first` to `last` that the log still has, in order. If some are damaged, it yields all others
-        and then raises `DiskError`."""
+        """The entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or more also
+        the compacted ones in the peer's recent past. If some of those are gone, the logger ``shardkv`` warns. If some are
+        damaged, it yields all others and then raises `DiskError`."""
         first, last = operator.index(first), None if last is None else operator.index(last)
         with _disk_errors():
             peer = AtHand(self.directory)
-            known = peer.options(None)
+            known, gaps = peer.reach(first) if first > 0 else ({}, [])
+            known |= peer.options(None)
+            for gap in gaps:
+                logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, gap)
             for block in log_lines(self.directory, "jsonl", first=first, last=last, in_hex=True, exact=True, **known):
                 for line in block["text"].splitlines():
                     yield _entry(json.loads(line), peer)
@@ -217,10 +222,11 @@ class Disks:
     def configurations(self) -> tuple[ShardConfig, ...]:
         """The configurations that have been in force, oldest first, as the controllers' disks show them. Raises
         `DiskError` if no controller can be read."""
-        traces, why = [], f"{self.directory} has no controller that can be read"
+        traces: list[PeerTrace] = []
+        why = f"{self.directory} has no controller that can be read"
         for peer in self.peers.values():
             try:
-                traces += [read_trace(peer.directory)] if peer.gid == 0 else []
+                traces += [read_trace(peer.directory, traces)] if peer.gid == 0 else []
             except Unreadable as error:
                 why = error.message
         if not any(_is_controller(trace.head) for trace in traces):

@@ -13,7 +13,7 @@ It is *not committed* if it can never be: a committed entry of another term has 
 before it. Everything else is *unknown*. The first, second and fourth proof stay true for ever, so the peers may be
 read at different moments. Learners, recovering peers and disks that were replaced count for no majority.
 
-`survey.log_shape` reads a shape, and `gather.commitment_of` asks several places for theirs.
+`survey.log_shape` reads a shape, and `GroupHistory` asks several places for theirs.
 """
 
 from __future__ import annotations

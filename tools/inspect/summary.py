@@ -30,6 +30,7 @@ class PeerSummary:
     term: int = 0
     commit: int = 0
     base: LogId = ZERO
+    first: LogId | None = None
     last: LogId = ZERO
     applied: LogId = ZERO
     intent: LogId | None = None

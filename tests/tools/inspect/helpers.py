@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
+import sys
 import zlib
 from base64 import urlsafe_b64decode
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -14,6 +18,10 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import SlotEngine
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
+from shardkv.tools.inspect import verbs
+from shardkv.tools.inspect.ask import reader
+from shardkv.tools.inspect.ask.group_history import GroupHistory
+from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.read.directory import open_peer
 from tests.tools.inspect.played_peer import TABLES
 
@@ -54,3 +62,32 @@ def change(directory: Path, table: str, nth: int, flip: bool = True) -> bytes:
 def browser_data(page: Path) -> list:
     """What the log browser of a page unpacks."""
     return json.loads(zlib.decompress(urlsafe_b64decode(re.search(r'id="packed".*?>(.*?)<', page.read_text())[1])))
+
+
+def commitment_of(places: list[Path], cluster: str, gid: int) -> Commitment:
+    return GroupHistory(cluster, gid, {str(place): place for place in places}).commitment()
+
+
+def _ask_here(verb: str, *places: object, **options: object) -> Iterator[dict]:
+    with redirect_stdout(io.StringIO()) as out:
+        verbs.answer(verb, json.loads(json.dumps(options)), list(map(str, places)))
+    for row in map(json.loads, out.getvalue().splitlines()):
+        if "error" in row:
+            raise reader.Unreadable(places[0], row["error"], row["exit"])
+        yield row
+
+
+@contextmanager
+def in_this_process() -> Iterator[None]:
+    """Undamaged disks need no process for each question."""
+
+    def swap(old: object, new: object) -> None:
+        for name, module in list(sys.modules.items()):
+            if name.startswith("shardkv.tools.") and vars(module).get("ask") is old:
+                module.ask = new
+
+    swap(real := reader.ask, _ask_here)
+    try:
+        yield
+    finally:
+        swap(_ask_here, real)  # also in modules that were loaded meanwhile

@@ -8,26 +8,21 @@ some a budget that is too small. The model knows only when each call began and e
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from math import inf
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
-from unittest.mock import patch
 
 import trio
 
 from shardkv import disks
 from shardkv.tools.demos.stories import LIMITS
-from shardkv.tools.inspect import verbs
-from shardkv.tools.inspect.ask import group_moment, moment
+from shardkv.tools.inspect.ask import moment
 from shardkv.tools.inspect.moments import iso, parse_time
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.scan import events_of
@@ -36,22 +31,11 @@ from shardkv.tools.recovery.disk_backup import back_up_disks
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
+from tests.tools.inspect.helpers import in_this_process
 
 SMALL = replace(LIMITS, log_bytes=2500, keep_bytes=800, behind_bytes=0, flush_bytes=2500)
 SLACK_MS = 30
 """An election shifts a group's clock by the delay of a message."""
-
-
-@contextmanager
-def in_this_process() -> Iterator[None]:
-    """Undamaged disks need no process for each question."""
-
-    def ask(verb, place, **options):
-        found = verbs._function_of(verb)(place, **options)
-        return json.loads(json.dumps([found] if isinstance(found, dict) else list(found)))
-
-    with patch.object(moment, "ask", ask), patch.object(group_moment, "ask", ask):
-        yield
 
 
 class Write(NamedTuple):

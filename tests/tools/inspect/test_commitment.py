@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.raftlog.types import ZERO, LogId
-from shardkv.tools.inspect.ask.gather import commitment_of
 from shardkv.tools.inspect.commitment import Commitment, LogShape
+from tests.tools.inspect.helpers import commitment_of
 from tests.tools.inspect.made import CLUSTER, Made, commands, noop
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.inspect.ask.gather import commitment_of
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.show.verdict_text import lines
+from tests.tools.inspect.helpers import commitment_of
 from tests.tools.inspect.mishaps import Case, gid_of
 from tests.tools.inspect.played_cluster import GROUPS, Play, play
 

@@ -27,7 +27,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
 from tests.support.cli import call
-from tests.tools.inspect.moment_seeds import check_seed, in_this_process
+from tests.tools.inspect.helpers import in_this_process
+from tests.tools.inspect.moment_seeds import check_seed
 
 pytestmark = pytest.mark.slow
 

@@ -181,7 +181,7 @@ def test_the_page_of_a_large_log_is_small() -> None:
 
 def clocks(*directories: Path) -> list[tuple[str, dict[str, int], str]]:
     code, out, err = run("shiviz", *directories)
-    assert (code, err) == (0, "")
+    assert code == 0 and all(line.endswith("are compacted") for line in err.splitlines())
     objects = [json.loads(line) for line in run("shiviz", "--json", *directories)[1].splitlines()]
     parser, empty, *rest = out.splitlines()
     assert empty == ""

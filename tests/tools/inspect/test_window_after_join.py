@@ -17,7 +17,8 @@ from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
-from tests.tools.inspect.moment_seeds import SMALL, in_this_process
+from tests.tools.inspect.helpers import in_this_process
+from tests.tools.inspect.moment_seeds import SMALL
 
 
 @pytest.mark.slow

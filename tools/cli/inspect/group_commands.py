@@ -17,7 +17,7 @@ from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, place
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.reader import ask, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_traces
+from shardkv.tools.inspect.ask.traces import PeerTrace, gaps_of, groups_of, old_traces, one_cluster, read_traces
 from shardkv.tools.inspect.judge.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
 from shardkv.tools.inspect.judge.timeline import Configuration, ShardMove, configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
@@ -170,6 +170,8 @@ def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     traces, worst = read_traces(directories)
     if not traces:
         sys.exit(worst)
+    for gap in (gap for group in groups_of(traces) for gap in gaps_of(group)):
+        warn(f"may be incomplete: {gap}")
     return traces, worst
 
 

@@ -23,7 +23,7 @@ from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, p
 from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
 from shardkv.tools.cli.legacy import FIRST, log_options
 from shardkv.tools.common.failure import NEGATIVE, warn
-from shardkv.tools.inspect.ask.beside import AtHand, first_kept
+from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.phrases import is_token_or_operator
@@ -215,17 +215,17 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
     counts: Counter[str] = Counter()
     if scope.folders:
         found = [*peer_places([directory], reads_old=True), *scope.aside]
-        worst = _cluster_log(found, gid, "count" if count else form, wanted, counts)
+        worst, limits = _cluster_log(found, gid, "count" if count else form, wanted, counts)
     elif gid is not None:
         raise click.UsageError("--group needs the directory of a cluster")
     else:
-        worst = _peer_log(AtHand(directory), "count" if count else form, wanted, counts)
+        worst, limits = 0, _peer_log(AtHand(directory), "count" if count else form, wanted, counts)
     if count and form in ("json", "jsonl"):
         put_out(counts)
     elif count:
         click.echo(", ".join(f"{number} {kind}" for kind, number in sorted(counts.items())) or "0")
     elif not counts and not worst:
-        warn("the log has no such entry")
+        warn("nothing was found, but not everything is known" if limits or scope.lost else "the log has no such entry")
     if (kind := wanted["kind"]) in _IN_TRANSACTIONS and form == "table" and not count:
         click.echo(
             Screen().text(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
@@ -248,21 +248,28 @@ def _conditions(options: Row) -> Row:
     return found | {"prefix": None} | keys
 
 
-def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> int:
-    wanted = wanted | peer.options(wanted["shards"])
-    if peer.head is not None and 0 < wanted["first"] <= peer.head.base.index:
-        wanted["kept"] = first_kept(peer.place, peer.head) <= peer.head.base.index
+def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> list[str]:
+    """Returns the limits of the answer."""
+    known, gaps = peer.reach(wanted["first"])
+    wanted, limits = wanted | known | peer.options(wanted["shards"]), list[str]()
     if wanted["by"] is not None:
         wanted |= {"authors": True, "names": peer.token_names}
+        limits += unknown_author(wanted["by"], peer.token_names)
     shown = sys.stdout.isatty() and form != "count"  # then a bar would be in the way
     with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
         blocks = _counted(log_lines(peer.place, form, **wanted), counts, progress)
         screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
         _write(_table(blocks, peer, screen) if form == "table" else (block["text"] for block in blocks), form)
-    return 0
+    in_heading = form == "table" and counts and wanted["tail"] is None and not wanted["first"]
+    limits += [] if in_heading or counts.total() == wanted["tail"] else gaps
+    for limit in limits:
+        warn(limit)
+    return limits
 
 
-def _cluster_log(found: list[Path], gid: int | None, form: str, wanted: Row, counts: Counter[str]) -> int:
+def _cluster_log(
+    found: list[Path], gid: int | None, form: str, wanted: Row, counts: Counter[str]
+) -> tuple[int, list[str]]:
     from shardkv.tools.inspect.ask.cluster_log import ClusterLog  # which takes long to load
 
     if form == "diag":
@@ -286,7 +293,7 @@ def _cluster_log(found: list[Path], gid: int | None, form: str, wanted: Row, cou
     _write(lines(), form)
     for limit in whole.limits:
         click.echo(screen.text(safe(f"-- {limit}")), err=form != "table")
-    return whole.worst
+    return whole.worst, whole.limits
 
 
 def _counted(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:

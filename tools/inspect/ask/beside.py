@@ -5,14 +5,15 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
 from shardkv.places import peer_directories, split_name
-from shardkv.tools.inspect.ask.gather import commitment_of
+from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in, kept_by
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
 from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
 from shardkv.tools.inspect.summary import PeerSummary
@@ -26,7 +27,7 @@ def heading_of(place: Path) -> PeerSummary:
 
 
 def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
-    """The names of the tokens in the logs of those that are of this cluster and can be read, by id in hex."""
+    """The names of the tokens in the histories of those that are of this cluster and can be read, by id in hex."""
     names: dict[str, str] = {}
     for path in controllers:
         with suppress(Unreadable):
@@ -79,13 +80,11 @@ class AtHand:
 
     @cached_property
     def _proof(self) -> tuple[Commitment, list[LogShape]]:
-        own: list[LogShape] = []
         if self.head is None:
-            return Commitment(own), own
-        cluster, gid = self.head.cluster, self.head.gid
-        own += commitment_of([self.place], cluster, gid).logs
-        others = commitment_of([path for path, named in self._others.items() if named == gid], cluster, gid)
-        return Commitment([*own, *others.logs]), own
+            return Commitment([]), []
+        places = {"": self.place} | {path.name: path for path, gid in self._others.items() if gid == self.head.gid}
+        history = GroupHistory(self.head.cluster, self.head.gid, places)
+        return history.commitment(), list(history.commitment("").logs)
 
     @property
     def stored_commit(self) -> int:
@@ -119,12 +118,20 @@ class AtHand:
         more = through_log and self.committed > self.stored_commit
         return {"shards": shards, **({"committed": self.committed} if more else {})}
 
+    def reach(self, first: int) -> tuple[Row, list[str]]:
+        """For the entries from `first` on, or with 0 for the log: the options of `listing.log`, and what is missing."""
+        if self.head is None or max(first, 1) > (base := self.head.base.index):
+            return {}, []
+        if not first:
+            gone = self.head.first.index - 1 if self.head.first else base
+            return {}, [f"entries up to {gone} are compacted: --from 1 also reads the recent past"] * bool(gone)
+        kept = kept_by(self.place, base)
+        spans = [(0, first - 1), (kept.first, base)]
+        return {"kept": kept.first <= base}, gaps_in(self.head.gid, spans, base, {self.head.name: kept.problem})
 
-def first_kept(place: Path, head: PeerSummary) -> int:
-    """The first entry that a peer has, with those of its kept past. A running peer of an older release has none."""
-    if head.base.index:
-        with suppress(Unreadable):
-            (found,) = ask("kept", place)
-            if found["first"] <= found["last"]:
-                return int(found["first"])
-    return head.base.index + 1
+
+def unknown_author(by: str | None, names: Mapping[str, str]) -> Iterator[str]:
+    """A limit of `log --by`, if it gives a token's name that is not among those of the controllers."""
+    name = (by or "").removeprefix("token ")
+    if name not in ("", "operator", "peer", "unknown", *names.values()) and not re.search(r" |^[0-9a-f]{16}$", name):
+        yield f"no controller at hand knows a token {name!r}: if it was revoked, its writes are listed under its id"

@@ -13,25 +13,21 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from heapq import merge
 from io import StringIO
-from itertools import pairwise
 from operator import attrgetter, itemgetter
 from pathlib import Path
 from tempfile import TemporaryFile
 
 from shardkv.tools.common.failure import USAGE, fail, warn
-from shardkv.tools.inspect.ask.beside import AtHand, first_kept, heading_of, token_names_of
-from shardkv.tools.inspect.ask.forks import Parting, Run, compared, renewals_after
-from shardkv.tools.inspect.ask.gather import commitment_of, labels_of
-from shardkv.tools.inspect.ask.reader import Unreadable, log_lines, read_each
+from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of, unknown_author
+from shardkv.tools.inspect.ask.gather import labels_of
+from shardkv.tools.inspect.ask.group_history import KEPT, GroupHistory, Run, renewals_after
+from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, read_each
 from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
-from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import DAY_MS, Row, has_no_log
 
 ALL_ENTRIES: Row = {"first": 0, "of_day": [], **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
 """The options that `ClusterLog.entries` needs, without any condition."""
-KEPT = 0
-"""In place of the term of a `Run` that only the kept past has. Its entries were applied, so they are committed."""
 
 
 class ClusterLog:
@@ -53,6 +49,8 @@ class ClusterLog:
         if gid is not None and not self.worst and all(head.gid != gid for head in self._heads.values()):
             fail(f"there is no peer of group {gid} here", USAGE)
         self.limits: list[str] = []
+        self.histories: dict[int, GroupHistory] = {}
+        """Of each group that was read. Of renewed controllers it is the latest one."""
 
     def entries(self, form: str, wanted: Row) -> Iterator[Row]:
         """The objects of `listing.log` in the form jsonl, brief or page, also with gid, peers, fate and forked. `wanted` are
@@ -90,27 +88,23 @@ class ClusterLog:
                 end_ms = max([end_ms, *(run["to_ms"] for run in read_trace(place).runs)])
         times = {name: wanted[name] + end_ms // DAY_MS * DAY_MS for name in wanted["of_day"]}
         names = token_names_of(controllers, any_head.cluster)
+        self.limits += unknown_author(wanted.get("by"), names)
         return wanted | times | {"of_day": [], "shards": shards, "authors": True, "names": names}
 
     def _group(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
         for place, head in heads.items():
             if head.store == "kvsrv":
                 self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
-        logs, problems = {self._labels[place]: place for place in heads}, dict[Path, Unreadable]()
-        runs, partings = compared(logs, problems)
-        compacted = max(head.base.index for head in heads.values())
-        reach = {name: first_kept(place, heads[place]) for name, place in logs.items()}
-        kept = {name: (reach[name], heads[place].base.index) for name, place in logs.items()}
-        runs = sorted([*runs, *_kept_runs(_holes(runs, compacted), kept)], key=attrgetter("first"))
+        logs = {self._labels[place]: place for place in heads}
+        history = GroupHistory(next(iter(heads.values())).cluster, gid, logs)
+        runs, problems, kept = history.runs, history.problems, history.kept
+        self.histories[gid] = history
         self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
-        for first, last in _holes(runs, compacted):
-            self.limits.append(
-                f"group {gid}: entries {first}..{last} {'are compacted' if last <= compacted else 'cannot be read'}"
-            )
-        cluster = next(iter(heads.values())).cluster
-        fates = _Fates({name: commitment_of([place], cluster, gid) for name, place in logs.items()}, partings)
+        self.limits += history.gaps()
         # The peer that reaches back furthest knows the most outcomes.
-        rank = {name: (bool(heads[at].without_state), reach[name], -heads[at].last.index) for name, at in logs.items()}
+        rank = {
+            name: (bool(heads[at].without_state), kept[name].first, -heads[at].last.index) for name, at in logs.items()
+        }
         options = wanted | ({} if gid else {"shards": None})
         found: list[Iterable[tuple[Row, Run]]] = []
         newest: list[int] = []
@@ -121,7 +115,7 @@ class ClusterLog:
                 found.append(list(self._read(logs[name], share, form, options | {"tail": left}, problems)))
                 newest += (row["index"] for row, _ in found[-1] for _ in range(_weight(row)))
         for row, run in merge(*found, key=lambda one: (one[0]["index"], one[1].names)):
-            yield row | {"gid": gid, "peers": run.names, **fates.of(run, row["index"])}
+            yield row | {"gid": gid, "peers": run.names, **history.fate(run, row["index"])}
         for error in problems.values():
             self._report(error.message)
             self.worst = max(self.worst, error.exit_code)
@@ -131,7 +125,9 @@ class ClusterLog:
     ) -> Iterator[tuple[Row, Run]]:
         first = max(wanted["first"], runs[0].first)
         last = runs[-1].last if wanted["last"] is None else min(wanted["last"], runs[-1].last)
-        options = wanted | {"first": first, "last": last, "kept": any(run.term == KEPT for run in runs)}
+        logged = self._heads[place].first
+        kept = any(run.term == KEPT for run in runs) or (not is_address(place) and (not logged or first < logged.index))
+        options = wanted | {"first": first, "last": last, "kept": kept}
         done = first - 1
         try:
             for block in log_lines(place, form, **options) if first <= last else ():
@@ -150,55 +146,6 @@ class ClusterLog:
             problems.setdefault(place, error)
             if form == "page" and wanted["outcomes"]:  # the log may be readable without the state
                 yield from self._read(place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems)
-
-
-class _Fates:
-    """Whether the entries of a group are committed, and whether they are forked. `alone` is what each log proves itself."""
-
-    def __init__(self, alone: Mapping[str, Commitment], partings: Sequence[Parting]) -> None:
-        self._alone, self._partings = alone, partings
-        self._known: dict[tuple[str, ...], Commitment] = {}
-
-    def _of(self, names: tuple[str, ...]) -> Commitment:
-        if names not in self._known:
-            self._known[names] = Commitment(log for name in names for log in self._alone[name].logs)
-        return self._known[names]
-
-    def of(self, run: Run, index: int) -> Row:
-        """{fate, forked}. A tail that was never committed is forked, but does not make the group's own log so."""
-        if run.term == KEPT:
-            return {"fate": "yes", "forked": False}
-        together, holders = self._of(tuple(self._alone)), set(run.names)
-        rivals = [
-            together.of((term, at))
-            for at, sides in self._partings
-            if at <= index and any(holders.intersection(names) for _, names in sides)
-            for term, names in sides
-            if holders.isdisjoint(names)
-        ]
-        fate = together.of((run.term, index))
-        forked = any(fate == "no" or rival != "no" for rival in rivals)
-        if forked and fate == "yes":  # the proof may be the other side's, if both have this term
-            fate = self._of(run.names).of((run.term, index))
-        return {"fate": fate, "forked": forked}
-
-
-def _holes(runs: Sequence[Run], compacted: int) -> Iterator[tuple[int, int]]:
-    """The ranges of indexes that are in no run."""
-    done = 0
-    for first, last in [*((run.first, run.last) for run in runs), (compacted + 1, compacted)]:
-        if first > done + 1:
-            yield done + 1, first - 1
-        done = max(done, last)
-
-
-def _kept_runs(holes: Iterable[tuple[int, int]], kept: Mapping[str, tuple[int, int]]) -> Iterator[Run]:
-    """The parts of the holes that some peer has kept. `kept` has the first and the last such index of each."""
-    edges = {edge for first, last in kept.values() for edge in (first, last + 1)}
-    for first, last in holes:
-        for begin, end in pairwise([first, *sorted(edge for edge in edges if first < edge <= last), last + 1]):
-            if names := tuple(sorted(name for name, (low, high) in kept.items() if low <= begin <= high)):
-                yield Run(begin, end - 1, KEPT, names)
 
 
 def _shares(runs: Sequence[Run], rank: Mapping[str, tuple[int, ...]]) -> list[tuple[str, list[Run]]]:

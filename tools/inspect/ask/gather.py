@@ -11,7 +11,6 @@ from typing import IO
 
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
-from shardkv.tools.inspect.commitment import Commitment, LogShape
 from shardkv.tools.inspect.facts import DIGEST_BYTES, Digests, Disk, Facts, Owner, Problem
 from shardkv.tools.inspect.words import Row
 
@@ -19,18 +18,6 @@ Progress = Callable[[int, int], None]
 """Gets how much is done, and of how much."""
 STEPS = 100
 """The progress that one place makes."""
-
-
-def commitment_of(places: Iterable[Path], cluster: str, gid: int) -> Commitment:
-    """What is committed in a group; `cluster` is its cluster's id in hex. Places of other groups, and those that cannot
-    be read, prove nothing and are left out."""
-    logs = []
-    for place in places:
-        with suppress(Unreadable):
-            (found,) = ask("shape", place)
-            if (found["cluster"], found["gid"]) == (cluster, gid) and found["shape"] is not None:
-                logs.append(LogShape.from_row(found["shape"]))
-    return Commitment(logs)
 
 
 def labels_of(places: Sequence[Path]) -> dict[Path, str]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cache, cached_property
-from itertools import combinations
+from functools import cached_property
 from pathlib import Path
 
 from shardkv.tools.inspect.answers import Move, typed
+from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
-from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.moments import DiskEnd, GroupAt, KeyRange, ShardAt, iso
 from shardkv.tools.inspect.words import counted
 
@@ -30,23 +30,17 @@ class Question:
     with_undecided: bool
 
 
-def _last_command(place: Path, index: int) -> str | None:
-    try:
-        (row,) = ask("last_command", place, index=index)
-    except Unreadable:  # reported if this disk is needed for the answer
-        return None
-    return row.get("digest")
-
-
 class GroupDisks:
     """The given disks of one group. After `read`, `found` is its state, or else `problems` and `earliest_ms` say why."""
 
     def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], question: Question) -> None:
         self.gid, self._question = gid, question
-        self._commitment = Commitment(disk.shape for disk in disks.values())
         self.disks = dict(sorted(disks.items(), key=lambda item: item[1].shape.last, reverse=True))
         """The most up-to-date log first, as Raft would elect it."""
         self._place = next(iter(self.disks))
+        shapes = {str(place): disk.shape for place, disk in self.disks.items()}
+        self.history = GroupHistory(disks[self._place].cluster, gid, {name: Path(name) for name in shapes}, shapes)
+        self._commitment = self.history.commitment()
         self._newest = self.disks[self._place].shape
         self._alive_ms = max(disk.alive_ms for disk in disks.values())
         self.voters = dict(self._newest.voters)
@@ -64,17 +58,6 @@ class GroupDisks:
     def sees_every_commit(self) -> bool:
         """The voters that were not given are too few to commit an entry alone."""
         return bool(self._voting) and 2 * len(self._voting) >= len(self.voters)
-
-    def forks(self) -> Iterator[tuple[Path, Path]]:
-        """Pairs of disks with different committed entries. Terms alone do not show that: copies of a group that ran apart
-        count the same terms."""
-        ends = {place: self._commitment.through(disk.shape) for place, disk in self.disks.items()}
-        digest_at = cache(_last_command)
-        for pair in combinations(self.disks, 2):
-            index = min(ends[place] for place in pair)
-            positions = {self.disks[place].shape.position(index) for place in pair}
-            if len(positions - {None}) > 1 or len({digest_at(place, index) for place in pair} - {None}) > 1:
-                yield pair
 
     def read(self) -> None:
         """Ask one disk after another, until one reaches the time."""

@@ -132,7 +132,7 @@ class _Directories:
         gids = sorted({disk.gid for disk in self._disks.values()} - {0})
         self._groups = {gid: GroupDisks(gid, self._of(gid), self._question) for gid in gids}
         for group in filter(None, (self._group_0, *self._groups.values())):
-            for one, other in () if group.gid in without else group.forks():
+            for one, other in () if group.gid in without else group.history.diverged():
                 fail(f"{one} and {other} have different committed entries: give the disks of one history", UNREACHABLE)
 
     def _of(self, gid: int) -> dict[Path, DiskEnd]:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from shardkv.tools.inspect.words import Row, safe
 
-NEWER_OPTIONS = {"log": ("outcomes", "shards", "of_day", "prefix", "by", "authors", "names", "kept")}
+NEWER_OPTIONS = {
+    "log": ("outcomes", "shards", "of_day", "prefix", "by", "authors", "names", "kept"),
+    "sketch": ("kept",),
+    "trace": ("known",),
+}
 """Old peers fail on these, so they are sent only if they are used."""
 
 

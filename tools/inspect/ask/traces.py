@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
@@ -13,8 +14,9 @@ from shardkv.tools.inspect.answers import (
     logged,
     typed,
 )
+from shardkv.tools.inspect.ask.group_history import gaps_in
 from shardkv.tools.inspect.ask.last_words import Death, last_words
-from shardkv.tools.inspect.ask.reader import ask, read_each
+from shardkv.tools.inspect.ask.reader import ask, is_address, read_each
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, safe
 
@@ -33,6 +35,8 @@ class PeerTrace:
     gaps: list[Row] = field(default_factory=list)
     deaths: Sequence[Death] = ()
     place: Path | None = None
+    kept: list[Row] = field(default_factory=list)
+    past: list[Row] = field(default_factory=list)
 
     @property
     def name(self) -> str:
@@ -45,16 +49,24 @@ class PeerTrace:
         return self.head.gid
 
     @property
+    def spans(self) -> list[tuple[int, int]]:
+        """The ranges of the entries that were read."""
+        return [(run["first"], run["last"]) for run in (*self.kept, *self.runs)]
+
+    @property
     def durable(self) -> int:
         """The last index that the peer has stored as committed."""
         return self.head.durable
 
 
-def read_trace(place: Path) -> PeerTrace:
-    """Raises `Unreadable`."""
-    answers = ask("trace", place)
+def read_trace(place: Path, others: Iterable[PeerTrace] = ()) -> PeerTrace:
+    """To save time, it leaves out compacted entries that one of the `others` has. Raises `Unreadable`."""
+    whole = (one for one in others if one.spans and all(a[1] + 1 == b[0] for a, b in pairwise(one.spans)))
+    known = [(one.gid, one.spans[0][0], min(one.spans[-1][1], one.durable)) for one in whole]
+    answers = ask("trace", place, known=[] if is_address(place) else known)
     trace = PeerTrace(PeerSummary.from_row(next(answers)), place=place)
     kinds = {"journal": trace.journal, "run": trace.runs, "current": trace.current, "gap": trace.gaps}
+    kinds |= {"kept": trace.kept, "past": trace.past}
     words = last_words(place)
     trace.deaths = words.deaths if words and place.name == trace.name else ()
     for answer in answers:
@@ -70,7 +82,8 @@ def read_trace(place: Path) -> PeerTrace:
 def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     """What the peers know, by group and peer, and an exit code: see `reader.read_each`. Raises `Failure` if the places
     are of several clusters, or two of them are one peer."""
-    traces, worst = read_each(read_trace, places)
+    traces: list[PeerTrace] = []
+    _, worst = read_each(lambda place: traces.append(read_trace(place, traces)), places)
     one_cluster([trace.head for trace in traces], USAGE)
     for trace in (trace for trace in traces if trace.gaps):
         more = f", and {len(trace.gaps) - 1} more gaps" * (len(trace.gaps) > 1)
@@ -82,6 +95,12 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
         if twin is not trace:
             fail(f"{twin.head.directory} and {trace.head.directory} are both {trace.name}", USAGE)
     return [seen[key] for key in sorted(seen)], worst
+
+
+def gaps_of(group: Sequence[PeerTrace]) -> list[str]:
+    """The entries that no peer of a group has, in words."""
+    spans, compacted = (span for one in group for span in one.spans), max(one.head.base.index for one in group)
+    return gaps_in(group[0].gid, spans, compacted, {one.name: row["text"] for one in group for row in one.past})
 
 
 def groups_of(traces: Sequence[PeerTrace]) -> list[list[PeerTrace]]:

@@ -21,7 +21,7 @@ from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
 from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
+from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
 from shardkv.tools.inspect.judge.timeline import Configuration, configurations
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, key_meant
@@ -206,10 +206,10 @@ def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
 
 
 def _configurations(controllers: Sequence[Path]) -> list[Configuration]:
-    traces = []
+    traces: list[PeerTrace] = []
     for place in controllers:
         with suppress(Unreadable):
-            traces.append(read_trace(place))
+            traces.append(read_trace(place, traces))
     return configurations(traces) if traces else []
 
 

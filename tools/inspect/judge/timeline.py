@@ -13,7 +13,7 @@ with an error, its own log of events has the time and the reason.
 An entry makes an event only if it changed something. A step that a controller repeated is shown once, and a put of
 the configuration that lost its race is not shown.
 
-Configurations come from the logs of the controllers. Where these are compacted, the controllers' state still has the
+Configurations come from the entries of the controllers. Where these are gone, the controllers' state still has the
 old configurations, with less exact times. The steps of a move come from the logs of the shard groups.
 """
 
@@ -45,7 +45,8 @@ from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
 class Event:
     """One event. The fields are the keys of `timeline --json`.
 
-    `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is. `kind` is one of start
+    `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is, or
+    group-N if that is not known. `kind` is one of start
     stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force cancel
     unfinished move rebuild recovery error journal clock.
     `other` is the peer that was voted for or followed, `index` that of the entry. A
@@ -124,7 +125,7 @@ _WORDS = {
 
 def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterator[Event]:
     """The events in a peer's journal, in its order. The logs of `others` help to date its crashes."""
-    runs = [run for one in (trace, *others) if one.gid == trace.gid for run in one.runs]
+    runs = [run for one in (trace, *others) if one.gid == trace.gid for run in (*one.kept, *one.runs)]
     last: Row | None = None
     role = ""
     for record in trace.journal:
@@ -146,7 +147,11 @@ def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterat
         yield _event(trace, record["time_ms"], kind, record["term"], text, other=record["peer"], boot=record["boot"])
     if last is not None and last["name"] != "stop" and not trace.head.running:
         # It ran at least until its latest entry was created.
-        alive_ms = max(last["time_ms"], _led_until(trace, last["boot"], runs), *(run["to_ms"] for run in trace.runs))
+        alive_ms = max(
+            last["time_ms"],
+            _led_until(trace, last["boot"], runs),
+            *(run["to_ms"] for run in (*trace.kept, *trace.runs)),
+        )
         yield _crash(trace, last, alive_ms, None)
 
 
@@ -174,7 +179,12 @@ def _changes(controller: PeerTrace, traces: Sequence[PeerTrace], end_ms: int) ->
             said.append((config.in_force_ms, "in-force", f"configuration {num} is in force"))
         if not config.finished and config.committed:
             said.append((max(end_ms, config.posted_ms or 0), "unfinished", f"change {num} is not finished"))
-        yield from (_event(controller, time_ms, kind, 0, text) for time_ms, kind, text in said)
+        yield from (Event(time_ms, _some_leader(controller), 0, kind, 0, text) for time_ms, kind, text in said)
+
+
+def _some_leader(trace: PeerTrace) -> str:
+    """Who did something in this peer's group, if no disk names the leader of that time."""
+    return trace.name if trace.head.store == "kvsrv" else f"group-{trace.gid}"
 
 
 def _crash(trace: PeerTrace, last: Row, since_ms: int, until_ms: int | None) -> Event:
@@ -240,7 +250,6 @@ def _log(group: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Even
     led = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "leader")}
     followed = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "follow")}
     leaders = followed | led | leaders_of(group)
-    holders = {id(told): trace.name for trace in group for told in trace.told}
     shown: set[tuple[str, str]] = set()
     before: ConfigRecord | None = None
     entries = [one for one in entries_told(group) if not isinstance(one[0], ConfigRecord)]
@@ -252,14 +261,16 @@ def _log(group: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Even
         if not isinstance(told, Members):  # the others name their change, term or epoch, which happens only once
             shown.add(found)
         leader = leaders.get(told.term)
-        name = holders[id(told)] if leader is None else peer_name(gid, leader)
+        name = _some_leader(group[0]) if leader is None else peer_name(gid, leader)
         words = found[1] + ("" if isinstance(told, Elected) else _DOUBTS[committed])
         yield Event(told.time_ms, name, gid, found[0], told.term, words, index=told.index)
 
 
 def _in_log_order(group: Sequence[PeerTrace], found: Iterable[Event]) -> list[Event]:
     """No event stands before an earlier entry. One without a time stands no earlier than the first time in its term."""
-    runs = sorted((run["from_ms"], run["term"]) for trace in group for run in trace.runs if run["from_ms"])
+    runs = sorted(
+        (run["from_ms"], run["term"]) for trace in group for run in (*trace.kept, *trace.runs) if run["from_ms"]
+    )
     begins = {term: from_ms for from_ms, term in reversed(runs)}
     ordered = sorted(found, key=lambda event: (event.term, event.index))
     times = accumulate((event.time_ms or begins.get(event.term, 0) for event in ordered), max)
@@ -285,10 +296,9 @@ def entries_told(group: Sequence[PeerTrace]) -> list[tuple[Logged, Committed]]:
     found: dict[str, tuple[Logged, Committed]] = {}
     for trace in group:
         for told in trace.told:
-            if trace.head.shape is None and told.index <= trace.durable:
-                found[repr(told)] = told, "yes"
-            elif repr(told) not in found or (isinstance(told, Members) and told.change):  # not each log knows it
-                found[repr(told)] = (told, known.of((told.term, told.index)))
+            best, fate = found.get(repr(told)) or (told, known.of((told.term, told.index)))
+            best = told if isinstance(told, Members) and told.change else best  # not each log knows it
+            found[repr(told)] = best, "yes" if told.index <= trace.durable else fate
     return sorted(found.values(), key=lambda one: (one[0].index, one[0].term))
 
 

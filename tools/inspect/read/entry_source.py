@@ -1,18 +1,18 @@
-"""The entries that a listing can show: those of a peer's log, and before them the compacted ones of its kept past."""
+"""A peer's part of its group's history: the entries of its log, and before them the compacted ones of its kept past."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_base
-from shardkv.raftlog.types import Entry
+from shardkv.raftlog.types import Entry, EntryKind, Membership
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log
-from shardkv.tools.inspect.read.readable import Gap, backwards, indexes, readable_entries
+from shardkv.tools.inspect.read.readable import Gap, backwards, indexes, members_before, members_in, readable_entries
 from shardkv.tools.inspect.words import Row
 
 if TYPE_CHECKING:
@@ -20,35 +20,68 @@ if TYPE_CHECKING:
 
 
 class EntrySource:
-    """The entries `low` to `high`. With `back_to`, the kept past is loaded as far back as that index, if it can be. No
+    """The entries `low` to `high`. The kept past is loaded as far as the index `back_to`, and not at all for None. No
     transaction stays open, so a slow reader pins no pages of a running peer."""
 
-    def __init__(self, peer: OpenPeer, back_to: int | None = None) -> None:
-        self._log = peer.log
+    def __init__(self, peer: OpenPeer, back_to: int | None = 1) -> None:
+        self._peer, self._log = peer, peer.log
         self._window: Window | None = None
         with peer.log.read() as txn:
-            self.low, self.high = indexes(txn)
-        self._joint = self.low
-        if back_to is not None:
-            with suppress(StoreError, CodecError):
-                self._extend(peer, max(back_to, 1))
+            self.low, self.high = self._logged = indexes(txn)
+        self._joint, self._kept_to, self._problem = self.low, 0, ""
+        try:
+            if back_to is not None:
+                self._extend(max(back_to, 1))
+        except (StoreError, CodecError) as error:
+            self._problem = f"the recent past cannot be used: {error}"
 
-    def _extend(self, peer: OpenPeer, back_to: int) -> None:
-        from shardkv.tools.inspect.read.window import open_window  # which takes long to load
-
-        with peer.log.read() as txn:
+    def _extend(self, back_to: int) -> None:
+        with self._log.read() as txn:
             base = read_base(txn)[0].index
         if back_to > base:
             return
-        with open_window(peer) as window:
-            if (start := window.start_for(back_to - 1).index) < base:
+        from shardkv.tools.inspect.read.window import open_window  # which takes long to load
+
+        self._kept_to = min(self.low - 1, base) if self.high else base
+        with open_window(self._peer) as window:
+            if (start := window.start_for(back_to - 1).index) <= self._kept_to and start < base:
                 self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
+
+    def problem(self) -> str:
+        """Why it may lack entries that the peer had kept, or ""."""
+        from shardkv.tools.inspect.read.window import past_damage
+
+        is_whole = not self._kept_to or self.low == 1 <= self.high
+        return "" if is_whole else self._problem or past_damage(self._peer.directory)
+
+    def __iter__(self) -> Iterator[Entry | Gap]:
+        return chain(self.compacted(self.high), self.logged())
+
+    def compacted(self, last: int) -> Iterator[Entry | Gap]:
+        """The entries up to `last` that only the kept past has."""
+        return self.forwards(self.low, min(last, self._kept_to) if self._window else 0)
+
+    def logged(self) -> Iterator[Entry | Gap]:
+        """The entries of the log."""
+        return readable_entries(self._log, *self._logged)
 
     def forwards(self, first: int, last: int) -> Iterator[Entry | Gap]:
         """The entries first..last. `first` is at least `low`."""
-        if self._window is not None and first < self._joint:
-            yield from self._window.kept_entries(first, min(last, self._joint - 1))
+        if self._window is not None and first <= (end := min(last, self._joint - 1)):
+            try:
+                for entry in self._window.kept_entries(first, end):
+                    first += 1
+                    yield entry
+            except StoreError as error:
+                yield Gap(first, end, str(error))
         yield from readable_entries(self._log, max(first, self._joint), last)
+
+    def members_before(self, index: int) -> Membership | None:
+        """As `readable.members_before`."""
+        if self._window is None or index >= self._joint:
+            return members_before(self._log, index)
+        earlier = self.backwards(self.low, index - 1)
+        return next((members_in(one) for one in earlier if one.kind is EntryKind.MEMBERSHIP), None)
 
     def backwards(self, first: int, last: int) -> Iterator[Entry]:
         """Those that can be read, the last one first."""
@@ -61,7 +94,7 @@ class EntrySource:
 
 
 def kept(directory: Path) -> Row:
-    """{first, last}: the entries that a peer has, in its log or in its kept past."""
+    """{first, last, problem}: the entries that a peer has, in its log or in its kept past."""
     with open_log(directory) as peer:
-        source = EntrySource(peer, 0)
-        return {"first": source.low, "last": source.high}
+        source = EntrySource(peer)
+        return {"first": source.low, "last": source.high, "problem": source.problem()}

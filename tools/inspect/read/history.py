@@ -22,8 +22,8 @@ from shardkv.shard_copy import decode_entries
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.read.describe import Decoded, Style, decoded_operation, describe_operation
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log, open_peer
+from shardkv.tools.inspect.read.entry_source import EntrySource
 from shardkv.tools.inspect.read.past import Past, Step, operations_of, played, remembered, shard_for
-from shardkv.tools.inspect.read.readable import whole_log
 from shardkv.tools.inspect.read.replay import Reach, reach
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.state import HELD, Player, key_row, key_text, moment, record_in
@@ -63,12 +63,14 @@ def history(directory: Path, key: str, export: str | None, shards: int | None, i
 
 
 def token_names(directory: Path) -> Row:
-    """Of a controller: {cluster, names}, the name of each token that its log has, by its id in hex. Withdrawn ones are among
-    them."""
-    names: dict[str, str] = {}
+    """Of a controller: {cluster, names}, the name of each token that its history has, by its id in hex. Withdrawn ones are
+    among them."""
     with open_log(directory) as peer:
-        for entry in whole_log(peer.log):
-            for _, command, _ in operations_of(entry) if isinstance(entry, Entry) else ():
+        names = {token_id(grant.verifier).hex(): grant.name for grant in _last_grants(peer) or ()}
+        for entry in () if peer.is_kvsrv else EntrySource(peer):
+            for _, command, _ in (
+                operations_of(entry) if isinstance(entry, Entry) and TOKENS.encode() in entry.data else ()
+            ):
                 if isinstance(command, Put) and command.key == TOKENS.encode():
                     with suppress(CodecError):
                         names |= {token_id(grant.verifier).hex(): grant.name for grant in unpack_grants(command.value)}

@@ -34,7 +34,7 @@ from shardkv.tools.inspect.read.describe import (
 )
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log
 from shardkv.tools.inspect.read.entry_source import EntrySource
-from shardkv.tools.inspect.read.readable import Gap
+from shardkv.tools.inspect.read.readable import Gap, members_before
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.table import HEADER, Table
 from shardkv.tools.inspect.read.token_names import token_name
@@ -161,7 +161,7 @@ def style_of(
     author; `names` are those of earlier tokens."""
     controller = peer.stamp.gid == 0
     style["author"] = cache(partial(token_name, directory=peer.directory, earlier=names)) if authors else None
-    style["members"] = partial(change_of_members, peer.log, peer.stamp.gid)
+    style.setdefault("members", partial(change_of_members, partial(members_before, peer.log), peer.stamp.gid))
     return Style(**style, shards=None if controller else shard_count(peer, shards), controller=controller)
 
 
@@ -224,8 +224,9 @@ def log(
     """
     conditions = {one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options}
     with open_log(directory, cut=True) as peer:
-        style = style_of(peer, **options, brief=form in ("table", "brief", "page"))
         source = EntrySource(peer, conditions.get("first", 0) if kept else None)
+        members = partial(change_of_members, source.members_before, peer.stamp.gid)
+        style = style_of(peer, **options, members=members, brief=form in ("table", "brief", "page"))
         low, high, wanted = source.low, source.high, _with_days(Wanted(**conditions), source)
         if wanted.shard is not None and style.shards is None and not style.controller:
             raise ShardsUnknown

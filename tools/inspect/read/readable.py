@@ -81,13 +81,6 @@ def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | 
         first = (batch[-1].last if isinstance(batch[-1], Gap) else batch[-1].id.index) + 1
 
 
-def whole_log(engine: Engine) -> Iterator[Entry | Gap]:
-    """The `readable_entries` that a log has now."""
-    with engine.read() as txn:
-        first, last = indexes(txn)
-    return readable_entries(engine, first, last)
-
-
 def members_in(entry: Entry) -> Membership:
     """What an entry of that kind says. Raises `CodecError`."""
     return unpack_membership(loads(entry.data))

@@ -8,6 +8,8 @@ Then come, for a peer with a log:
     trace    objects of these types, for showing what happened
         journal  time_ms boot name term peer owner
         run      first last term from_ms to_ms           consecutive entries of one term
+        kept     as run                                  those that only the kept past has
+        past     text                                    why the kept past may lack entries
         gap      index term time_ms text                 entries that cannot be read
         current  num next                                controllers: the configuration in force, the stored record next
         stored   as `answers.ConfigRecord`               controllers: an old configuration
@@ -16,7 +18,7 @@ Then come, for a peer with a log:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -34,7 +36,8 @@ from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.answers import Members, Move
 from shardkv.tools.inspect.read import info
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log
-from shardkv.tools.inspect.read.readable import Gap, digest, whole_log
+from shardkv.tools.inspect.read.entry_source import EntrySource
+from shardkv.tools.inspect.read.readable import Gap, digest
 from shardkv.tools.inspect.read.scan import PAST, PROBE, events_of, record_of
 from shardkv.tools.inspect.read.state import record_in
 from shardkv.tools.inspect.read.survey import log_shape
@@ -57,14 +60,14 @@ def heading(peer: OpenPeer) -> Row:
 # --- the sketch ------------------------------------------------------------------------------------------------------
 
 
-def sketch(directory: Path) -> Iterator[Row]:
-    """See the head of the module. Raises `StoreError` and `CodecError`."""
+def sketch(directory: Path, kept: bool = False) -> Iterator[Row]:
+    """See the head of the module. With `kept`, it begins with the kept past. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         yield heading(peer)
         if "log" not in peer.engines:
             return
         rows: list[list[object]] = []
-        for entry in whole_log(peer.log):
+        for entry in EntrySource(peer, 1 if kept else None):
             if isinstance(entry, Entry):
                 told = events_of(entry) if entry.kind is EntryKind.MEMBERSHIP else ()
                 voters = next((one.voters for one in told if isinstance(one, Members)), None)
@@ -80,8 +83,9 @@ def sketch(directory: Path) -> Iterator[Row]:
 # --- the trace -------------------------------------------------------------------------------------------------------
 
 
-def trace(directory: Path) -> Iterator[Row]:
-    """See the head of the module. Raises `StoreError` and `CodecError`."""
+def trace(directory: Path, known: Sequence[tuple[int, int, int]] = ()) -> Iterator[Row]:
+    """See the head of the module. Compacted entries that are `known`, as (group, first, last), may be left out.
+    Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         head = heading(peer)
         with suppress(StoreError, CodecError):
@@ -93,13 +97,18 @@ def trace(directory: Path) -> Iterator[Row]:
             with peer.log.read() as txn:
                 journal = [{"type": "journal", **asdict(record)} for record in read_journal(txn)]
             yield from journal
-            yield from _entries(peer)
+            base = head["base"][1]
+            needed = min([base, *(first - 1 for gid, first, last in known if gid == peer.stamp.gid and last >= base)])
+            source = EntrySource(peer, 1 if needed else None)
+            yield from _entries(peer, source, source.compacted(needed), "kept")
+            yield from _entries(peer, source, source.logged(), "run")
+            yield {"type": "past", "text": source.problem()}
 
 
-def _entries(peer: OpenPeer) -> Iterator[Row]:
+def _entries(peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap], kind: str) -> Iterator[Row]:
     run: Row | None = None
     chunks: set[tuple[int, int]] = set()
-    for entry in whole_log(peer.log):
+    for entry in entries:
         if isinstance(entry, Gap):
             gap = {"type": "gap", "index": entry.first, "term": 0, "time_ms": 0, "text": entry.text}
             yield from [gap] * entry.damage
@@ -108,7 +117,7 @@ def _entries(peer: OpenPeer) -> Iterator[Row]:
         if run is None or run["term"] != term or run["last"] + 1 != index:
             if run is not None:
                 yield run
-            run = {"type": "run", "first": index, "last": index, "term": term, "from_ms": 0, "to_ms": 0}
+            run = {"type": kind, "first": index, "last": index, "term": term, "from_ms": 0, "to_ms": 0}
         run["last"] = index
         if entry.time_ms:
             run["from_ms"] = run["from_ms"] or entry.time_ms
@@ -119,7 +128,7 @@ def _entries(peer: OpenPeer) -> Iterator[Row]:
                     continue  # only the first rows and the first note of a move are of interest
                 chunks.add((found.shard, found.num))
             if isinstance(found, Members):
-                found = replace(found, change=change_of_members(peer.log, peer.stamp.gid, entry))
+                found = replace(found, change=change_of_members(source.members_before, peer.stamp.gid, entry))
             yield found.as_row()
     if run is not None:
         yield run

@@ -51,8 +51,8 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import Entry, EntryKind, Membership
 from shardkv.shard_copy import decode_entries, is_live_position
-from shardkv.store.engine import CorruptRecord, Engine, StoreError
-from shardkv.tools.inspect.read.readable import leader_in, members_before, members_in
+from shardkv.store.engine import CorruptRecord, StoreError
+from shardkv.tools.inspect.read.readable import leader_in, members_in
 from shardkv.tools.inspect.words import Row, counted, is_text, named, quoted, safe, span
 
 Show = Callable[[bytes], str]
@@ -212,10 +212,10 @@ class Narrator:
         return self._fields(step)
 
 
-def change_of_members(log: Engine, gid: int, entry: Entry) -> str:
-    """What a membership of this log changes: "server-1-3 added as a learner". "" if the one before it is not known."""
+def change_of_members(before: Callable[[int], Membership | None], gid: int, entry: Entry) -> str:
+    """What a membership changes: "server-1-3 added as a learner". "" if the one before it is not known."""
     with suppress(StoreError, CodecError):
-        if old := members_before(log, entry.index):
+        if old := before(entry.index):
             new = members_in(entry)
             peers = ((peer_name(gid, peer), _fate_of(peer, old, new)) for peer in sorted({*old.peers, *new.peers}))
             level = [f"level raised from {old.level}"] if old.level < new.level else []

@@ -16,7 +16,7 @@ from shardkv.tools.cluster.files.claim import REMOVED
 from shardkv.tools.common.page import Widget
 from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.cluster_log import ALL_ENTRIES, ClusterLog
-from shardkv.tools.inspect.ask.forks import renewals_after
+from shardkv.tools.inspect.ask.group_history import Fork, renewals_after
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.judge.timeline import Configuration
 from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, ranges, safe
@@ -30,11 +30,14 @@ TEXT_MAX = 1000
 NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
 
 
-def log_browser(traces: Sequence[PeerTrace], configs: Sequence[Configuration], hidden: Row) -> Widget | None:
-    """None if no peer has a log. `hidden` are the options of `listing.log` that redact values, if any."""
+def log_browser(
+    traces: Sequence[PeerTrace], configs: Sequence[Configuration], hidden: Row
+) -> tuple[Widget | None, dict[int, list[Fork]]]:
+    """The browser, or None if no peer has a log, and the forks of each group.
+    `hidden` are the options of `listing.log` that redact values, if any."""
     logs = {trace.place: trace for trace in traces if trace.place is not None and trace.head.last.index}
     if not logs:
-        return None
+        return None, {}
     limits: list[str] = []
     log = ClusterLog(list(logs), None, {place: trace.name for place, trace in logs.items()}, limits.append)
     groups = len({trace.gid for trace in traces} - {0}) or 1
@@ -53,7 +56,8 @@ def log_browser(traces: Sequence[PeerTrace], configs: Sequence[Configuration], h
     }
     packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(entries)}]]".encode())).decode()
     markup = Path(__file__).with_name("log_browser.html").read_text(encoding="utf-8")
-    return Widget("Log entries", markup.replace("PACKED_DATA", packed))
+    forks = {gid: list(history.forks(hidden)) for gid, history in log.histories.items()}
+    return Widget("Log entries", markup.replace("PACKED_DATA", packed)), forks
 
 
 def _newest(rows: Iterable[Row], chars: int) -> tuple[list[str], Counter[int]]:
@@ -101,7 +105,7 @@ def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
         "log": f"{head.gid}/{renewals_after(head, (other.head for other in traces))}",
         "base": head.base.index,
         "last": head.last.index,
-        "members": [[index, ranges(peer for peer, _ in voters)] for index, voters in changes if voters],
+        "members": [[index, ranges(peer for peer, _ in voters)] for index, voters in sorted(changes) if voters],
     }
 
 

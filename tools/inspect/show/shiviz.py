@@ -21,7 +21,7 @@ from itertools import pairwise
 from shardkv.places import peer_name
 from shardkv.tools.common.failure import NEGATIVE, fail
 from shardkv.tools.inspect.answers import ConfigRecord, Members, Move
-from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
+from shardkv.tools.inspect.ask.traces import PeerTrace, gaps_of, groups_of
 from shardkv.tools.inspect.judge.timeline import entries_told, journal_events, leaders_of
 from shardkv.tools.inspect.words import clock
 
@@ -98,7 +98,12 @@ def _needed_votes(
 ) -> list[HostEvent]:
     """The votes without which this leader had no majority. A voter may have voted for it too if its journal is
     missing, or no longer reaches back to the term. Then no other vote was certainly needed."""
-    members = [told.voters for told in trace.told if isinstance(told, Members) and told.term < leader.term]
+    own = (told for one in group for told in one.told if one is trace or told.index <= trace.head.base.index)
+    members = [
+        told.voters
+        for told in sorted(own, key=lambda told: told.index)
+        if isinstance(told, Members) and told.term < leader.term
+    ]
     voters = [peer for peer, _ in (members[-1] if members else trace.head.voters or trace.head.membership)]
     votes: list[HostEvent] = []
     unknown = 0
@@ -150,7 +155,7 @@ def _entries(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> N
 def _moves(traces: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
     """The steps of configuration changes, at the leaders that appended them."""
     steps: dict[tuple[str, int, int, int], HostEvent] = {}
-    for group in (group for group in groups_of(traces) if any(one.head.base.index == 0 for one in group)):
+    for group in (group for group in groups_of(traces) if not gaps_of(group)):
         gid, leaders = group[0].gid, leaders_of(group)
         for told, committed in entries_told(group):
             if not isinstance(told, Move | ConfigRecord) or committed != "yes" or told.term not in leaders:

@@ -25,7 +25,7 @@ from shardkv.tools.common.page import (
     roles,
 )
 from shardkv.tools.inspect.answers import Members
-from shardkv.tools.inspect.ask.forks import Fork
+from shardkv.tools.inspect.ask.group_history import Fork
 from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
 from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.judge.timeline import Configuration, Event, commitment, journal_events
@@ -156,8 +156,8 @@ def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
     """Each peer that a log of the group names, and whether it is a member at the end of the newest one."""
     found: dict[str, bool] = {}
     for trace in sorted(group, key=lambda trace: trace.head.last):
-        told = ([*one.voters, *one.learners] for one in trace.told if isinstance(one, Members))
-        for members in filter(None, [trace.head.voters, *told]):
+        told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, Members))
+        for members in filter(None, dict(sorted([(trace.head.base.index, trace.head.voters), *told])).values()):
             found = dict.fromkeys(found, False) | {peer_name(trace.gid, peer): True for peer, _ in members}
     return found
 

@@ -9,10 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.tools.common.page import Grid, Note, Page
-from shardkv.tools.inspect.ask.forks import forks, renewals_after
 from shardkv.tools.inspect.ask.gather import Progress
 from shardkv.tools.inspect.ask.reader import Unreadable
-from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of, read_trace
+from shardkv.tools.inspect.ask.traces import PeerTrace, read_trace
 from shardkv.tools.inspect.judge.findings import Verdict
 from shardkv.tools.inspect.judge.timeline import Event, configurations, events
 from shardkv.tools.inspect.show.log_browser import log_browser
@@ -36,7 +35,7 @@ def traces_of(verdict: Verdict) -> list[PeerTrace]:
     cluster = verdict.cluster
     for peer in verdict.peers:
         with suppress(Unreadable):
-            trace = read_trace(Path(peer.place))
+            trace = read_trace(Path(peer.place), found.values())
             key = trace.gid, trace.head.peer
             if cluster is None and trace.runs:  # a single peer that has lost its state still has a log
                 cluster = trace.head.cluster
@@ -57,11 +56,6 @@ def _old_disks(verdict: Verdict, traces: Sequence[PeerTrace]) -> list[PeerTrace]
     return found
 
 
-def _logs(group: Sequence[PeerTrace]) -> dict[str, Path]:
-    latest = (trace for trace in group if not renewals_after(trace.head, (other.head for other in group)))
-    return {trace.name: trace.place for trace in latest if trace.runs and trace.place is not None}
-
-
 def verdict_page(
     verdict: Verdict,
     traces: Sequence[PeerTrace],
@@ -75,10 +69,8 @@ def verdict_page(
     if traces:
         hidden = {"salt": os.urandom(16).hex(), "keep_keys": True} if redact else {}
         old, configs = _old_disks(verdict, traces), configurations(traces)
-        progress(0, 2)
-        parted = {group[0].gid: list(forks(_logs(group), hidden)) for group in groups_of([*traces, *old])}
-        progress(1, 2)
-        browser = log_browser([*traces, *old], configs, hidden)
+        progress(0, 1)
+        browser, parted = log_browser([*traces, *old], configs, hidden)
         whole = page(traces, events(traces) if found is None else found, configs, browser, old, parted)
     peers = Grid("Peers", COLUMNS, 2)
     for peer in verdict.peers:

@@ -1,0 +1,147 @@
+"""A compaction changes no answer, and an answer without the recent past names its gap."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import trio
+
+from shardkv import disks
+from shardkv.raftlog.net.access import Role, Token
+from shardkv.tools.demos.stories import LIMITS
+from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.directories import write_directories
+from shardkv.tools.sim.world import simulate
+from tests.tools.inspect.helpers import browser_data, in_this_process, run
+
+pytestmark = pytest.mark.slow
+
+
+def play(folder: Path, value: bytes = b"paid") -> float:
+    """Writes `before` and `after` a compaction. Returns a time at which "order" existed."""
+
+    async def body(world) -> float:
+        limits = replace(LIMITS, keep_bytes=0, behind_bytes=0)
+        cluster = SimCluster(world, replicas=2, shards=2, service=True, limits=limits)
+        for gid in (0, 1, 2):
+            cluster.group(gid).start()
+        ctrl, kv = cluster.controller_client(), cluster.client()
+        await ctrl.init({gid: cluster._servers(gid) for gid in (1, 2)}, deadline_s=30.0)
+        await ctrl.grant("cron", Token(bytes(32)), Role.WRITE)
+        await ctrl.withdraw("cron")
+        await cluster.kill("server-0-0")
+        await ctrl.leave([2])
+        await cluster.start("server-0-0")
+        await kv.put("order", value)
+        await trio.sleep(1)
+        at = world._wall_ms("model") / 1000
+        await trio.sleep(1)
+        await kv.delete("order")
+        await kv.put("last", value)
+        await trio.sleep(5)
+        write_directories(cluster._raft_groups(), folder / "before")
+        for node in (peer.node for group in cluster._raft_groups() for peer in group.peers.values()):
+            with trio.fail_after(10):
+                while node.status().base != (last := node.status().last):
+                    node.compact_to(last.index, False)  # `cluster.snapshot` would add an entry
+                    await trio.sleep(0.1)
+        write_directories(cluster._raft_groups(), folder / "after")
+        return at
+
+    return simulate(body, seed=1)
+
+
+@pytest.fixture(scope="module")
+def played(tmp_path_factory: pytest.TempPathFactory):
+    at = play(folder := tmp_path_factory.mktemp("history"))
+    for name, pasts in (("one", "server-*-0/past"), ("none", "*/past")):
+        for past in shutil.copytree(folder / "after", folder / name).glob(pasts):
+            shutil.rmtree(past)
+    with in_this_process():
+        yield folder, at
+
+
+QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it can change the answer
+    "log": ("log {}", "gid index term text operations fate", "are compacted"),
+    "log of a peer": ("log {}/server-1-1 --from 1", "index text operations", "are compacted"),
+    "history": ("history {} order", "index text outcome by", "are compacted"),
+    "timeline": ("timeline {}", "time_ms peer kind text", "are compacted"),
+    "config-history": ("config-history {}", "num posted_ms in_force_ms source moves", "are compacted"),
+    "shiviz": ("shiviz {}", "host event", "are compacted"),
+    "get": ("get {} order --at {1}", "key value", "the earliest time"),
+    "scan": ("scan {} --at {1}", "key value", "the earliest time"),
+    "replay": ("replay {}/server-1-1 --to-index 5", "at state_hash", "cannot be reached"),
+    "sessions": ("sessions {}/server-1-1 --through-log", "client replies", None),
+    "info": ("info {}", "name last config_committed", None),
+    "diff": ("diff {} --group 1", "lasts findings", None),
+    "lost": ("lost {}", "count", None),
+    "verdict": ("verdict {}", "result configuration", None),
+    "verify": ("verify {}", "", None),
+}
+
+
+@pytest.mark.parametrize("question", QUESTIONS)
+def test_each_answer_is_equal_or_names_the_gap(played, question: str) -> None:
+    (folder, at), (words, keys, gap) = played, QUESTIONS[question]
+
+    def answer(name: str) -> tuple[object, str]:
+        code, out, said = run(*(word.format(folder / name, at) for word in words.split()), "--json")
+        rows = [json.loads(line) for line in out.splitlines()]
+        # A crash is dated by what the peer's log still has, and shiviz also tells which entries that is.
+        rows = [row for row in rows if row.get("kind") != "crash" and " entry " in row.get("event", " entry ")]
+        found = [json.dumps([row.get(key) for key in keys.split()]) for row in rows if row.keys() & keys.split()]
+        assert found or code or not keys or name == "none"
+        return (code, sorted(found)), out + said
+
+    whole = answer("before")[0]
+    assert whole[0] == 0
+    for name in ("after", "one"):
+        found, said = answer(name)
+        assert found == whole and (gap is None or gap not in said), name
+    found, said = answer("none")
+    assert found == whole if gap is None else gap in said and "no such" not in said
+
+
+def test_python_and_the_page_have_the_same_history(played, caplog: pytest.LogCaptureFixture) -> None:
+    folder, at = played
+
+    def answers(name: str) -> list[object]:
+        opened = disks.open(folder / name)
+        peer = opened.peers["server-1-1"]
+        run(folder / name, "--html", folder / "page.html")
+        page = [(entry[:6], entry[7]) for entry in browser_data(folder / "page.html")[1] if entry[3]]
+        assert list(AtHand(peer.directory).token_names.values()) == ["cron"]
+        values = disks.cluster_state(folder / name, at=at).values
+        return [list(peer.entries(1, peer.last)), peer.state(5), opened.configurations(), values, page]
+
+    assert answers("before") == answers("after") == answers("one") and not caplog.text
+    assert not list(disks.open(folder / "after").peers["server-1-1"].entries()), "by default only the log"
+    assert not list(disks.open(folder / "none").peers["server-1-1"].entries(1)) and "are compacted" in caplog.text
+
+
+def test_without_the_entries_no_peer_is_credited_and_no_token_is_denied(played) -> None:
+    events = map(json.loads, run("timeline", played[0] / "none", "--json")[1].splitlines())
+    assert {event["peer"] for event in events if event["kind"] in ("config", "in-force")} == {"group-0"}
+    for name, lost in (("after", False), ("none", True)):
+        said = run("log", played[0] / name, "--by", "cron", "--json")[2]
+        assert ("knows a token 'cron'" in said, "no such entry" in said) == (lost, not lost)
+
+
+def test_a_gap_names_the_corrupt_past(played, tmp_path: Path) -> None:
+    for file in shutil.copytree(played[0] / "one", tmp_path / "copy").glob("server-1-1/past/*"):
+        file.write_bytes(bytes(100))
+    for verb in ("log", "timeline"):
+        assert "server-1-1: the recent past has 1 corrupt file" in run(verb, tmp_path / "copy", "--json")[2]
+
+
+def test_a_fork_is_found_in_compacted_entries(played, tmp_path: Path) -> None:
+    play(tmp_path, b"owed")
+    shutil.rmtree(tmp_path / "after/server-1-0")
+    shutil.copytree(played[0] / "after/server-1-0", tmp_path / "after/server-1-0")
+    rows = map(json.loads, run("log", tmp_path / "after", "--key", "order", "--kind", "put", "--json")[1].splitlines())
+    assert [(row["operations"][0]["value"], row["forked"]) for row in rows] == [("paid", True), ("owed", True)]
