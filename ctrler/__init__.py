@@ -36,6 +36,7 @@ What these use:
 Other work:
 
     first_change    no first configuration for a cluster that has had one
+    start_config    the configuration that a start recovers, for the journal
     upgrade         raises the cluster's level
     tokens          the tokens of programs
     rebuild         new controllers get their configuration from the groups

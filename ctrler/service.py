@@ -49,6 +49,7 @@ from shardkv.ctrler.rebuild import Rebuild
 from shardkv.ctrler.recovery import pass_on, recorded, recover, retire
 from shardkv.ctrler.refusals import CANCELLED_EARLY
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
+from shardkv.ctrler.start_config import config_after
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
@@ -707,7 +708,7 @@ async def run_controller(
             replica=replica,
         )
 
-    kind = KvsrvReplica if settings.is_kvsrv else partial(RaftReplica, hardware=hardware)
+    kind = KvsrvReplica if settings.is_kvsrv else partial(RaftReplica, hardware=hardware, config_after=config_after)
     await run_replicas(
         lambda **after: kind(settings, KvMachine(), on_event, partial(configuration, shards=settings.shards), **after),
         lambda replica: host(replica, stop, make_service, METHODS),

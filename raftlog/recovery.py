@@ -29,7 +29,7 @@ A peer that is alone in its group cannot get entries from anybody. It refuses to
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -41,6 +41,7 @@ from shardkv.raftlog.codec import (
     unpack_entry,
     unpack_membership,
 )
+from shardkv.raftlog.start_facts import StartFacts
 from shardkv.raftlog.storage import (
     EMPTY,
     CorruptLog,
@@ -77,14 +78,21 @@ REDO = durable_step("start.redo", "an interrupted installation is finished")
 REPAIR = durable_step("start.repair", "a damaged log is repaired")
 
 
-def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
-    """Read and check a peer's directories, repair what can be repaired, and count the start.
+ConfigAfter = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
+"""Of a controller: the numbers of the configuration and of an unfinished change, once state/ has applied these entries."""
+
+
+def recover(
+    log: Engine, state: Engine, time_ms: int, renewed: str = "", config_after: ConfigAfter | None = None
+) -> InitialState:
+    """Read and check a peer's directories, repair what can be repaired, and record the start. `renewed` says why state/
+    was just replaced by an empty one.
 
     Raises `StateLost` if state/ cannot be used, and `CorruptLog` for damage that cannot be repaired. Then nothing was
     changed, except that an interrupted installation may have been finished.
     """
     applied = _stored_state(state)
-    _finish_installation(log, applied)
+    earlier = [renewed and f"state/ was emptied: {renewed}", _finish_installation(log, applied)]
     notes: list[str] = []
     try:
         initial = _initial_state(log, applied)
@@ -100,17 +108,32 @@ def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
     boot = initial.boot + 1
     last = initial.entries[-1].id if initial.entries else initial.base
     hard = replace(initial.hard, log_end=last, highest=max(initial.hard.highest, last))
+    facts = _facts(replace(initial, clean=clean, repaired=(*filter(None, earlier), *notes)), state, config_after)
     with log.write() as wtxn:
         START.begin.reach()
         raise_stamp(wtxn, PLAIN_VERSION)
         wtxn.put("meta", b"boot", dumps(boot))
         carry_clock(wtxn, boot)
         write_hard(wtxn, hard)
-        told = [JournalRecord(time_ms, boot, f"{REPAIRED}{note:.200}", hard.term, None) for note in notes]
-        write_journal(wtxn, [*alive, JournalRecord(time_ms, boot, "start", hard.term, None), *told])
+        names = ["start", facts.name(), *(f"{REPAIRED}{note:.200}" for note in notes)]
+        write_journal(wtxn, [*alive, *(JournalRecord(time_ms, boot, name, hard.term, None) for name in names)])
         START.commit.reach()
     START.done.reach()
     return replace(initial, hard=hard, boot=boot, clean=clean, repaired=tuple(notes))
+
+
+def _facts(initial: InitialState, state: Engine, config_after: ConfigAfter | None) -> StartFacts:
+    base, snapshot = initial.base.index, initial.applied.index
+    facts = StartFacts(initial.clean, None, 0, base + len(initial.entries), initial.repaired)
+    if initial.needs_snapshot:
+        return facts
+    entries = initial.entries[snapshot - base : max(initial.hard.commit, snapshot) - base]
+    facts = facts._replace(snapshot=snapshot, replayed=len(entries))
+    try:
+        num, change = config_after(state, entries) if config_after else (None, None)
+    except Exception as error:  # noqa: BLE001  # tidy: a report must not stop a start
+        return facts._replace(problem=f"{type(error).__name__}: {error!s:.200}")
+    return facts._replace(configuration_num=num, unfinished_change=change)
 
 
 def _last_sign_of_life(log: ReadTxn, initial: InitialState, now_ms: int) -> list[JournalRecord]:
@@ -135,12 +158,13 @@ def _stored_state(state: Engine) -> tuple[LogId, Membership]:
         raise StateLost(f"state/ cannot be used: {error}") from error
 
 
-def _finish_installation(log: Engine, applied: tuple[LogId, Membership]) -> None:
+def _finish_installation(log: Engine, applied: tuple[LogId, Membership]) -> str:
+    """Returns what it has done, if anything."""
     try:
         with log.read() as txn:
             intent = read_intent(txn)
         if intent is None:
-            return
+            return ""
         with log.write() as wtxn:
             REDO.begin.reach()
             if intent[0] == applied[0]:
@@ -150,7 +174,8 @@ def _finish_installation(log: Engine, applied: tuple[LogId, Membership]) -> None
             REDO.commit.reach()
         REDO.done.reach()
     except (CorruptLog, CorruptRecord, CodecError):
-        pass  # the damage is found again, and repaired with the rest
+        return ""  # the damage is found again, and repaired with the rest
+    return f"the interrupted installation of a snapshot was {'finished' if applied[0] == intent[0] else 'dropped'}"
 
 
 def _repair(log: Engine, applied: tuple[LogId, Membership], problem: Exception) -> list[str]:

@@ -3,7 +3,7 @@
 
     open          opens the directory of a cluster, a peer or a folder, and returns `Disks`
     Disks         its peers, its configurations, the `Verdict` with its `Finding`s, and the `LostWrites`, each a `LostWrite`
-    Peer          its log as `Entry`s with their `Operation`s, and its `State` at an index
+    Peer          its log as `Entry`s with their `Operation`s, its `State` at an index, and each `Start`
     cluster_state the `ClusterState` at a point in time, or in a backup
     DiskError     something cannot be read
 
@@ -27,6 +27,7 @@ from shardkv.tools.inspect.api import (
 )
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrite, LostWrites
+from shardkv.tools.inspect.starts import Start
 
 __all__ = [
     "ClusterState",
@@ -38,6 +39,7 @@ __all__ = [
     "LostWrites",
     "Operation",
     "Peer",
+    "Start",
     "State",
     "Verdict",
     "cluster_state",

@@ -21,6 +21,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, Protocol, TypeVar
@@ -32,7 +33,7 @@ from shardkv.places import FORKED_FILE, peer_name
 from shardkv.raftlog.integrity import fork_error
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.recovery import ConfigAfter, recover
 from shardkv.raftlog.storage import (
     LOG_TABLES,
     CorruptLog,
@@ -90,7 +91,13 @@ class PeerDisk:
 
 
 def open_disk(
-    directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, damage: str = "", map_bytes: int | None = None
+    directory: Path,
+    stamp: Stamp,
+    machine: StateMachine,
+    time_ms: int,
+    damage: str = "",
+    map_bytes: int | None = None,
+    config_after: ConfigAfter | None = None,
 ) -> PeerDisk:
     """Open and recover a peer's disk. `stamp` is the one of log/. `damage` says what is wrong with state/, if that is
     known already. `map_bytes` is the setting. Raises `StoreError`, which says what is wrong and what to do; then nothing is
@@ -104,7 +111,7 @@ def open_disk(
                 log,
                 directory,
                 damage,
-                lambda: _opened(log, path, of_state, machine, time_ms, map_bytes),
+                partial(_opened, log, path, of_state, machine, time_ms, map_bytes, config_after),
                 lambda: _renew(path, of_state, machine, map_bytes),
             )
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
@@ -145,21 +152,21 @@ def with_state(
     log: Engine,
     directory: Path | None,
     damage: str,
-    opened: Callable[[], tuple[T, InitialState]],
+    opened: Callable[[str], tuple[T, InitialState]],
     renew: Callable[[], None],
 ) -> tuple[T, InitialState]:
     """What `opened` returns: state/, and what recovery has found. If state/ has `damage` or cannot be used, `renew` first
-    puts an empty one in its place."""
+    puts an empty one in its place, and `opened` gets the reason."""
     if not damage:
         try:
-            return opened()
+            return opened("")
         except (DamagedFile, CorruptRecord, StateLost) as error:
             damage = str(error)
     if directory is not None and (forked := stored_fork(directory)):
         raise fork_error(forked, damage)
     _check_refill(log, damage)
     renew()
-    state, initial = opened()
+    state, initial = opened(damage)
     return state, replace(initial, repaired=(damage, *initial.repaired))
 
 
@@ -169,14 +176,21 @@ def _renew(path: Path, stamp: Stamp, machine: StateMachine, map_bytes: int | Non
 
 
 def _opened(
-    log: LmdbEngine, path: Path, stamp: Stamp, machine: StateMachine, time_ms: int, map_bytes: int | None
+    log: LmdbEngine,
+    path: Path,
+    stamp: Stamp,
+    machine: StateMachine,
+    time_ms: int,
+    map_bytes: int | None,
+    config_after: ConfigAfter | None,
+    renewed: str,
 ) -> tuple[LmdbEngine, InitialState]:
     if not path.is_dir():
         raise DamagedFile(f"{path} is missing")
     with ExitStack() as undo:
         state = open_shrunk(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
         undo.callback(state.close)
-        initial = recover(log, state, time_ms)
+        initial = recover(log, state, time_ms, renewed, config_after)
         undo.pop_all()
     return state, initial
 

@@ -19,6 +19,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.recovery import ConfigAfter
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import InitialState
 from shardkv.store.engine import Writer
@@ -41,10 +42,14 @@ class Hardware:
         self.clock: Callable[[], float] = boot_clock
         self.wall_ms: Callable[[], int] = wall_ms
 
-    def open(self, settings: PeerSettings, machine: StateMachine, damage: str) -> PeerDisk:
+    def open(
+        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None
+    ) -> PeerDisk:
         """See `open_disk`."""
         PastKeeper(self.past_files(settings), machine.tables, sys.maxsize).trim()  # a start needs free space
-        disk = open_disk(settings.directory, settings.stamp("log"), machine, self.wall_ms(), damage, settings.map_bytes)
+        disk = open_disk(
+            settings.directory, settings.stamp("log"), machine, self.wall_ms(), damage, settings.map_bytes, config_after
+        )
         make_ballast(settings.directory)
         return disk
 

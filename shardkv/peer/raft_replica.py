@@ -48,6 +48,7 @@ from shardkv.raftlog.net.base import CallFailed, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.recovery import ConfigAfter
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import ZERO, InitialState, LogId, Mode
 from shardkv.replies import code_in, level_in, reply_array
@@ -148,6 +149,7 @@ class RaftReplica(Replica):
         damage: str = "",
         shrink_from: float = float("-inf"),
         hardware: Hardware | None = None,
+        config_after: ConfigAfter | None = None,
     ) -> None:
         """Open and recover the disk, and report what is on it. Raises `StoreError`; nothing is lost then.
 
@@ -159,7 +161,7 @@ class RaftReplica(Replica):
         self._offered: Callable[[int], int | None] = lambda peer: None
         hardware = hardware or Hardware()
         self._die = hardware.die
-        disk = hardware.open(settings, machine, damage)
+        disk = hardware.open(settings, machine, damage, config_after)
         self.boot, self._repaired = disk.initial.boot, disk.initial.repaired
         self._log = hardware.writer(disk.log, "log", self.fatal, stall_s=settings.config.storage_stall_s)
         state = hardware.writer(disk.state, "state", self.fatal)

@@ -8,6 +8,7 @@ import pytest
 
 from shardkv.raftlog.codec import dumps, pack_entry
 from shardkv.raftlog.recovery import read_initial_state, recover
+from shardkv.raftlog.start_facts import StartFacts, facts_in
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.storage import (
     HARD_COPY,
@@ -86,7 +87,8 @@ def test_a_tail_above_applied_is_normal_and_every_start_is_counted() -> None:
     assert (found.applied, found.hard.commit, found.entries[-1].id) == (LogId(2, 6), 7, LogId(2, 9))
     assert (found.boot, peer.start().boot) == (1, 2)
     with peer.log.read() as txn:
-        assert [(r.name, r.boot) for r in read_journal(txn)] == [("start", 1), ("start", 2)]
+        lines = [(facts_in(r.name) or r.name, r.boot) for r in read_journal(txn)]
+    assert lines == [("start", 1), (StartFacts(True, 6, 1, 9), 1), ("start", 2), (StartFacts(False, 6, 1, 9), 2)]
 
 
 def test_a_compaction_keeps_base_and_tail_in_one_step() -> None:

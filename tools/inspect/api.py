@@ -19,6 +19,7 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
+from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
@@ -29,6 +30,7 @@ from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
 from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.moments import KeyRange, parse_time
+from shardkv.tools.inspect.starts import Start
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
@@ -135,6 +137,12 @@ class Peer:
             for block in log_lines(self.directory, "jsonl", first=first, last=last, in_hex=True, exact=True, **known):
                 for line in block["text"].splitlines():
                     yield _entry(json.loads(line), peer)
+
+    def starts(self) -> tuple[Start, ...]:
+        """What each start has recovered, oldest first, as far back as the peer's last 4,096 events. Raises `DiskError`, also
+        for a folder or a kvsrv, which record no starts."""
+        with _disk_errors():
+            return tuple(typed(Start, row) for row in ask("starts", self.directory))
 
     def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
         """The state after the entry at `index`, committed or not; by default after all that are certainly committed. Only

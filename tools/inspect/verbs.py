@@ -56,6 +56,7 @@ class Verb(NamedTuple):
 VERBS = {
     "info": Verb("read.info:info"),
     "heading": Verb("read.info:who"),
+    "starts": Verb("read.info:starts", over_network=False),
     "log": Verb("read.listing:log"),
     "kept": Verb("read.entry_source:kept"),
     "follow": Verb("read.follow:follow", watches=True),

@@ -25,6 +25,7 @@ from shardkv.store.stamp import KEY as STAMP_KEY
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.api import DiskError, Disks, Entry, Peer, State, open_peer
 from shardkv.tools.inspect.api import open as open_disks
+from shardkv.tools.inspect.starts import Start
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet.base.current import for_real
@@ -149,6 +150,11 @@ class _Copy(Peer):
             yield from found
             raise
         yield from found
+
+    def starts(self) -> tuple[Start, ...]:
+        """See `Peer.starts`."""
+        with for_real():
+            return super().starts()
 
     def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
         """See `Peer.state`."""

@@ -16,9 +16,10 @@ import trio
 from shardkv.codes import Code
 from shardkv.config import NSHARDS
 from shardkv.ctrler.api import METHODS as CONTROLLERS_METHODS
+from shardkv.ctrler.start_config import config_after
 from shardkv.errors import leaves
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.admin import answer_change, answer_upgrade, levels_of
@@ -391,7 +392,8 @@ class SimGroup:
 
     def _start_node(self, peer: int, host: SimHost, hardware: SimHardware, machine: StateMachine) -> None:
         world, fatal = self._world, partial(self._die, peer)
-        disk = hardware.recover(machine, "")
+        is_controller = self._gid == 0 and isinstance(machine, KvMachine)
+        disk = hardware.recover(machine, "", None, config_after if is_controller else None)
         initial = disk.initial
         self._repaired += [(peer, note) for note in initial.repaired]
         log, state = hardware.writer(disk.log, "log", fatal), hardware.writer(disk.state, "state", fatal)

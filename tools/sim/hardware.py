@@ -15,7 +15,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.recovery import ConfigAfter, recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables
 from shardkv.raftlog.types import InitialState
@@ -56,18 +56,22 @@ class SimHardware(Hardware):
         self._sessions_max = sessions_max
         self._died = died
 
-    def open(self, settings: PeerSettings, machine: StateMachine, damage: str) -> PeerDisk:
+    def open(
+        self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None
+    ) -> PeerDisk:
         """See `Hardware`."""
-        return self.recover(machine, damage, settings.directory)
+        return self.recover(machine, damage, settings.directory, config_after)
 
-    def recover(self, machine: StateMachine, damage: str, directory: Path | None = None) -> PeerDisk:
+    def recover(
+        self, machine: StateMachine, damage: str, directory: Path | None = None, config_after: ConfigAfter | None = None
+    ) -> PeerDisk:
         """Open the disks that the world has for this host. Without a `directory` the peer has no small files."""
         disks, name = self._world._disks, self._host.name
         log = MemoryEngine(disks[name, "log"])
 
-        def opened() -> tuple[MemoryEngine, InitialState]:
+        def opened(renewed: str) -> tuple[MemoryEngine, InitialState]:
             state = MemoryEngine(disks[name, "state"])
-            return state, recover(log, state, self.wall_ms())
+            return state, recover(log, state, self.wall_ms(), renewed, config_after)
 
         def renew() -> None:
             disks[name, "state"] = empty_state(machine)

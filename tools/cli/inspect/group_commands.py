@@ -270,7 +270,8 @@ def timeline(directories: list[Path], html_file: Path | None, redact_values: boo
 
     \b
     Example: shardkv inspect timeline shardkv-data --html timeline.html
-    --json: one object per event: time_ms peer gid kind term text other index until_ms boot; the last four if known.
+    --json: one object per event: time_ms peer gid kind term text other index until_ms boot start (what it
+    recovered, as of `info`); the last five if known.
     """
     if redact_values and html_file is None:
         raise click.UsageError("--redact-values needs --html")

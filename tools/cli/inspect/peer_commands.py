@@ -50,7 +50,8 @@ def info(directories: list[Path], as_json: bool) -> None:
     --json: one object per peer: name directory running cluster gid peer incarnation format engine store boot term
     vote mode recover_to highest hard_copies commit base first last applied membership learners additions intent slot
     state_hash state_hash_now without_state without_log config config_committed shards records records_wrong
-    checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes}
+    checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes} starts [{number
+    time_ms clean snapshot replayed last repaired configuration_num unfinished_change snapshots_received text}]
     and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
     Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
     or if one of them cannot be used (without_log or without_state says why).
@@ -77,13 +78,15 @@ def _print_info(place: Path, found: Row) -> None:
             peer = AtHand(place)
             if peer.committed > recovers["snapshot"] + recovers["entries"]:
                 click.echo(f"  the disks at hand show that the entries up to {peer.committed} are committed")
+    for start in (found.get("starts") or [])[-1:]:
+        click.echo(safe(f"  start {start['number']} at {clock(start['time_ms'])} UTC: {start['text']}"))
     if past := found.get("past"):
         since = f" ({clock(past['time_ms'])} UTC)" if past["time_ms"] else ""
         first = f"entry {past['first'][1]}{since}" if past["first"][1] else "the beginning"
         click.echo(f"  earlier states can be read back to {first}")
     table = Table(title=None if recovers else found["name"], show_header=False, title_justify="left")
     for key, value in found.items():
-        if value is not None and key != "recovers":
+        if value is not None and key not in ("recovers", "starts"):
             table.add_row(_LABELS.get(key, key), Text("\n".join(map(safe, _info_lines(key, value)))))
     put_table(table)
 

@@ -26,6 +26,7 @@ from typing import Any
 
 from shardkv.ctrler.refusals import cause_in
 from shardkv.places import peer_name
+from shardkv.raftlog.start_facts import FACTS
 from shardkv.tools.inspect.answers import (
     ConfigRecord,
     Elected,
@@ -38,6 +39,7 @@ from shardkv.tools.inspect.answers import (
 )
 from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
 from shardkv.tools.inspect.commitment import Commitment, Committed
+from shardkv.tools.inspect.starts import Start, starts_in
 from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
 
 
@@ -51,7 +53,7 @@ class Event:
     unfinished move rebuild recovery error journal clock.
     `other` is the peer that was voted for or followed, `index` that of the entry. A
     crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one. `order_ms` is no key:
-    it is where an entry stands among the other events.
+    it is where an entry stands among the other events. `start` has what a start recovered.
     """
 
     time_ms: int
@@ -65,6 +67,7 @@ class Event:
     until_ms: int | None = None
     boot: int | None = None
     order_ms: int = 0
+    start: Start | None = None
 
     def place(self) -> int:
         """What events are sorted by."""
@@ -115,7 +118,7 @@ _WORDS = {
     "vote": "votes for peer {peer} in term {term}",
     "leader": "leads term {term}",
     "follow": "follows peer {peer} in term {term}",
-    "snapshot installed": "has installed a snapshot of the state",
+    "snapshot installed": "has installed a snapshot of the state, which its leader sent",
     "went back in time": "lacks entries that it had acknowledged: it went back in time",
     "fills again": "fills a peer again that went back in time",
     "forked": "sees that its group contradicts its own history: writes may be lost",
@@ -127,14 +130,14 @@ def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterat
     """The events in a peer's journal, in its order. The logs of `others` help to date its crashes."""
     runs = [run for one in (trace, *others) if one.gid == trace.gid for run in (*one.kept, *one.runs)]
     last: Row | None = None
-    role = ""
+    role, starts = "", iter(starts_in(trace.journal))
     for record in trace.journal:
         name = str(record["name"])
         if name == "start" and last is not None and last["name"] != "stop":
             led_ms = min(_led_until(trace, last["boot"], runs), record["time_ms"])
             yield _crash(trace, last, max(last["time_ms"], led_ms), record["time_ms"])
         last = record
-        if name == "alive":  # it only dates the crash that follows
+        if name == "alive" or name.startswith(FACTS):  # they belong to the next crash, and to the last start
             continue
         kind = "journal" if name not in _WORDS else "snapshot" if name == "snapshot installed" else name
         words = _WORDS.get(name, "{name} in term {term}")
@@ -143,8 +146,11 @@ def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterat
             if role.endswith("candidate"):
                 words = "stops asking for votes in term {term}"
         role = name if name in ("pre-candidate", "candidate", "leader") else role
-        text = words.format_map(record)
-        yield _event(trace, record["time_ms"], kind, record["term"], text, other=record["peer"], boot=record["boot"])
+        start = next(starts) if name == "start" else None
+        text = words.format_map(record) + (f": {start.text}" if start else "")
+        yield _event(
+            trace, record["time_ms"], kind, record["term"], text, other=record["peer"], boot=record["boot"], start=start
+        )
     if last is not None and last["name"] != "stop" and not trace.head.running:
         # It ran at least until its latest entry was created.
         alive_ms = max(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 from shardkv.config import NSHARDS
@@ -17,6 +18,7 @@ from shardkv.raftlog.storage import (
     read_boot,
     read_hard,
     read_intent,
+    read_journal,
     read_slot,
 )
 from shardkv.raftlog.types import Mode
@@ -29,6 +31,7 @@ from shardkv.tools.inspect.read.shard_count import shard_count
 from shardkv.tools.inspect.read.state import Moment, joins, moment
 from shardkv.tools.inspect.read.verify import damaged_records, record_count
 from shardkv.tools.inspect.read.window import open_window
+from shardkv.tools.inspect.starts import starts_in
 from shardkv.tools.inspect.words import Row, counted, named
 
 WRONG_MAX = 10
@@ -39,7 +42,7 @@ KEYS = (
     *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
     *("membership", "learners", "additions"),
     *("intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
-    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past"),
+    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past", "starts"),
 )
 """The keys of `info --json`, in their order. Then come the sizes of log and state."""
 
@@ -67,6 +70,8 @@ def info(directory: Path) -> Row:
         if not peer.without_state:
             found |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
         found["recovers"] = recovers(peer, found)
+        with suppress(StoreError):  # `records_wrong` or `without_log` names the damage
+            found["starts"] = _starts(peer)
         for kind, engine in peer.engines.items():
             sizes, map_bytes = engine.info(), read_file_sizes(engine.path).map_bytes
             found |= {
@@ -78,6 +83,17 @@ def info(directory: Path) -> Row:
                 f"{kind}_readers": sizes.readers,
             }
         return found
+
+
+def starts(directory: Path) -> list[Row]:
+    """Each `Start` in a peer's journal. Raises `NotThere` for a kvsrv, and `StoreError`."""
+    with open_log(directory) as peer:
+        return _starts(peer)
+
+
+def _starts(peer: OpenPeer) -> list[Row]:
+    with peer.log.read() as log:
+        return [asdict(start) for start in starts_in(map(asdict, read_journal(log)))]
 
 
 def who(directory: Path) -> Row:

@@ -1,0 +1,37 @@
+"""The configuration that a controller recovers from its own disk, for the journal line of its start."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+
+from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.shards import scope_of
+from shardkv.machine.versioned import live_row
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.machine import AppliedAt, decode_operations
+from shardkv.raftlog.sessions import apply_operation
+from shardkv.raftlog.storage import SlotEngine, read_slot, read_time
+from shardkv.raftlog.types import Entry, EntryKind
+from shardkv.store.engine import Engine
+from shardkv.store.overlay import Overlay
+
+
+def config_after(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | None]:
+    """See `shardkv.raftlog.recovery.ConfigAfter`. The effects are thrown away: the peer applies the entries itself only
+    after the start's commit, and maybe together with a leader's."""
+    machine = KvMachine()
+    with state.read() as txn:
+        slot, time_ms = read_slot(txn), read_time(txn)
+    with closing(Overlay(SlotEngine(state, machine.tables, slot))) as view:
+        for entry in (one for one in entries if one.kind is EntryKind.COMMAND):
+            time_ms = max(time_ms, entry.time_ms)
+            with suppress(CodecError):  # such an entry has no effect
+                for operation in decode_operations(entry.data):
+                    apply_operation(machine, view, operation, AppliedAt(entry.id, time_ms, entry.level))
+        scope = scope_of(0, machine.record(view, 0))
+        current, change = (live_row(view, scope, key.encode(), 0) for key in (CURRENT, NEXT))
+    num = unpack_config(current.value).num if current else 0
+    posted = unpack_change(change.value).config.num if change else 0
+    return num, posted if posted > num else None
