@@ -238,6 +238,7 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
     """Returns how many keys were deleted. A failure says that, too."""
     from shardkv.client.many import write_many
     from shardkv.protocol import DeleteStep
+    from shardkv.tools.cli.undo_budget import UndoBudget
 
     deleted = unknown = 0
 
@@ -252,8 +253,10 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
         show(f"deleted {deleted:,} keys")
 
     async def work(kv: Client) -> None:
-        keys = []
+        keys, budget = [], None if connect is None and has_store(folder) else UndoBudget(kv._router)
         async for row in kv.scan(prefix=prefix):
+            if budget is not None:
+                await budget.count(row.key, row.value)
             keys.append(row.key)
             if len(keys) == DELETE_KEYS:
                 await delete_batch(kv, keys)

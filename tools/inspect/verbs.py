@@ -69,6 +69,7 @@ VERBS = {
     "scan": Verb("read.state:scan", complete=True),
     "sessions": Verb("read.state:sessions", complete=True),
     "history": Verb("read.history:history", complete=True),
+    "batches": Verb("read.batches:batches", over_network=False),
     "counts": Verb("read.writes:counts", over_network=False),
     "outline": Verb("read.outline:outline", over_network=False),
     "writes": Verb("read.writes:writes", over_network=False),

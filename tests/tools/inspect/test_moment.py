@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 from collections import Counter
 from datetime import UTC, datetime
@@ -240,10 +241,12 @@ def test_the_recipe_undoes_a_mass_delete_and_an_overwrite_in_a_running_cluster(u
     with shardkv.connect_sync(folder) as kv:
         kv.put_many(values | {b"{many}%d" % n: b"" for n in range(MAX_COPY_ROWS + 1)}, check=True)
         with kv.lock("u/lock", ttl=600):
-            at = call("inspect", "get", folder, "u/lock", "--at", "end").stdout.split()[2]  # of the last entry
+            holder = kv.get("u/lock").value
+        kv.put("u/lock", holder, ttl=600)  # as if it were still held
         assert call("delete", "--prefix", "u/", "--dir", folder).exit_code == 0
         kv.put_many({"u/t": b"bad", "u/later": b"stays"}, check=True)
-        done = call("inspect", "scan", folder, "--at", at, "--prefix", "u/", "--json")
+        _, *words, _, _ = shlex.split(call("inspect", "history", folder, "u/99").stdout.splitlines()[-1])
+        done, at = call(*words), words[words.index("--at") + 1]
         assert done.exit_code == 0 and "u/lock" in done.stdout, done.stderr
         file.write_text(done.stdout)
         load = "load", file, "--skip-locks", "--dir", folder

@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterable
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -13,19 +14,21 @@ import click
 
 from shardkv.config import MAX_SHARDS
 from shardkv.places import PEER_PREFIX, example_peer, peer_directories
+from shardkv.shell import command
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.ask.mass_writes import MassWrite
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
 from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.ask.scope import is_folder, scope_of
 from shardkv.tools.inspect.judge.key_history import key_history, what_concerns_the_key
 from shardkv.tools.inspect.phrases import STORED_STATE
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, is_text, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
 
 SHORT = 64
@@ -321,6 +324,8 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     lines say what is not known. The exit code is 1 if a corrupt log, state or export is the reason; other gaps leave it
     at 0. For an entry that is not known to be committed, it shows what the entry would do.
 
+    In a cluster, it ends with the mass delete or load that hit the key, and a command that saves the keys from before it.
+
     \b
     Example: shardkv inspect history shardkv-data greeting
     --json: one object per line: first peer at through_log stored, as of `get`, key shard first last commit start (the
@@ -329,7 +334,7 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     applied client seq token (from level 3 on) by (the token in words) command and its fields, text, outcome: null if it is
     not known, or effect (applied none duplicate refused, null if not known) code fields tick version_after told_by
     (replay session) text; last: present (the stored key) and now (after the committed log), both as of `get`, limits
-    [text] damaged.
+    [text] damaged mass_writes [{kind (delete load) client keys prefix (hex) groups first_ms last_ms whole command}].
     """
     found = key_history(directory, Question(bytes.fromhex(key_hex(key, in_hex)), in_hex, export, shards))
     scope = scope_of([directory])
@@ -337,13 +342,26 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
         way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
         warn(f"not read: {', '.join(map(str, unread))}. {way}")
     if as_json:
-        show((with_old_keys("history", row) for row in found.rows()), as_json, str)
+        *rows, end = found.rows()
+        end["mass_writes"] = [asdict(one) | {"command": _undo(one, directory)} for one in found.mass_writes]
+        show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
     else:
         screen = Screen(whole=in_hex, fold=True)
         name = directory.absolute().name
         for lines in _history_lines(found, is_old_disk=name == INSIDE or name.endswith((REPLACED, REMOVED))):
             click.echo(screen.text(lines))
+        for one in found.mass_writes:
+            click.echo(screen.text(f"-- the key was part of {one.text}"))
+            click.echo(screen.text("-- this saves the keys as they were before it, for `shardkv load`:"))
+            click.echo(_undo(one, directory))  # not folded, so that it can be pasted
     sys.exit(NEGATIVE if found.damaged else 0)
+
+
+def _undo(write: MassWrite, directory: Path) -> str:
+    in_hex = not is_text(prefix := bytes.fromhex(write.prefix))
+    shown = write.prefix if in_hex else prefix.decode()
+    scan = command("shardkv inspect scan", directory, at=write.before, prefix=shown or None, hex=in_hex, json=True)
+    return f"{scan} > before.jsonl"
 
 
 def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:

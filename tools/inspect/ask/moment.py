@@ -26,6 +26,7 @@ from shardkv.tools.backup.runs import usual_folder
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
 from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.ask.group_moment import GroupDisks, Question
+from shardkv.tools.inspect.ask.mass_writes import mass_writes_at
 from shardkv.tools.inspect.ask.owners import Missing, copy_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -196,6 +197,10 @@ class _Directories:
             if gid in used:
                 found.limits += group.limits()
                 found.notes += group.notes(found.header.began_ms)
+        places = {gid: list(group.disks) for gid, group in self._groups.items() if gid not in self._without}
+        places |= {gid: [] for gid in self._controllers.owners if gid and gid not in places}
+        for one in mass_writes_at(places, at_ms, self._question.keys) if at_ms else ():
+            found.notes.append(f"this time is in the middle of {one.text}. The last time before it is {one.before}")
         if self._question.with_undecided:
             found.notes += self._token_notes(found.header)
         return found

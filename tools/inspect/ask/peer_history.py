@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.ask.mass_writes import MassWrite
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.phrases import token_words
 from shardkv.tools.inspect.words import Row, key_meant
@@ -35,6 +36,7 @@ class KeyHistory:
     limits: list[str] = field(default_factory=list)
     damaged: bool = False
     unknown: int = 0
+    mass_writes: list[MassWrite] = field(default_factory=list)
 
     def rows(self) -> list[Row]:
         """All its objects."""

@@ -18,6 +18,7 @@ from pathlib import Path
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.gather import labels_of
+from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_writes_of
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
 from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -95,12 +96,16 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     limits += [limit for found in had.values() for limit in found.limits]
     operations = list(_expiring_once(row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))))
     _place_live_copies(operations)
+    mass: list[MassWrite] = []
     if 0 not in groups:
         known = _configurations([place for place, head in heads.items() if head.gid == 0])
         limits += _groups_lacking(known, groups, owner.head["shard"])
         limits += _name_recoveries(known, operations, owner.head["shard"])
+        newest = sorted(heads, key=lambda place: heads[place].last, reverse=True)
+        serving = {*gids, *(known[-1].shards if known else ())} - {0}
+        mass = mass_writes_of({gid: [at for at in newest if heads[at].gid == gid] for gid in serving}, operations)
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
-    return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged)
+    return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged, mass_writes=mass)
 
 
 def _place_live_copies(operations: list[Row]) -> None:

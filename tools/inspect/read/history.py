@@ -13,7 +13,7 @@ from shardkv.ctrler.config_store import TOKENS, unpack_grants
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import Command, Expire, Install, InstallChunk, KeyCommand, LiveChunk, Note, Put, Transact
+from shardkv.protocol import AddStep, Command, Expire, Install, InstallChunk, KeyCommand, LiveChunk, Note, Put, Transact
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import token_id
@@ -128,6 +128,8 @@ class _Subject:
                 outcome = played(player, operation, one.command)
                 if isinstance(one.command, KeyCommand) or outcome["effect"] != "none" or outcome["code"] != "OK":
                     rows.append(self._row(entry, number, one, outcome | {"version_after": self._version(player)}))
+                    if outcome["effect"] == "applied" and self._adds(one.command) and (now := self._stored(player)):
+                        rows[-1]["outcome"]["text"] += f", now {quoted(now.value)}"
             else:
                 player.do(operation)
             # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire.
@@ -158,6 +160,10 @@ class _Subject:
             except CodecError:
                 return False
         return not isinstance(command, Expire | Note)
+
+    def _adds(self, command: Command) -> bool:
+        steps = command.steps if isinstance(command, Transact) else ()
+        return any(isinstance(step, AddStep) and step.key == self.key for step in steps)
 
     def _version(self, player: Player) -> int | None:
         """The key's version: 0 if it is missing, None if the group does not hold the shard."""

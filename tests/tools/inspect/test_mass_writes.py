@@ -1,0 +1,72 @@
+"""A mass delete or load is undone by somebody who knows only one key."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+
+import pytest
+import trio
+from click.testing import CliRunner
+
+import shardkv
+from shardkv.testing import ProcessCluster
+from shardkv.tools.cli.data import delete
+from shardkv.tools.inspect.moments import iso
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.directories import write_directories
+from shardkv.tools.sim.world import simulate
+from tests.tools.inspect.helpers import in_this_process, run
+
+KEYS = [f"it's/{n:02}" for n in range(60)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["delete", "load"])
+def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> None:
+    async def body(world) -> None:
+        cluster = SimCluster(world, controllers=1, replicas=1, shards=2, service=True)
+        for gid in (0, 1, 2):
+            cluster.group(gid).start()
+        await cluster.controller_client().init({gid: cluster._servers(gid) for gid in (1, 2)}, deadline_s=30.0)
+        kv = cluster.client()
+        await kv.delete_many(["earlier/1", "earlier/2"])
+        await kv.put_many(dict.fromkeys([*KEYS, "other"], b"good"), check=True)
+        await trio.sleep(11)
+        for some in (KEYS[:1], KEYS[1:30], KEYS[30:]):
+            await (kv.delete_many(some) if kind == "delete" else kv.put_many(dict.fromkeys(some, b"bad")))
+            await trio.sleep(0.3)
+            await kv.add("counter", 7)
+        for gid in (1, 2):
+            await cluster.snapshot(gid)
+        write_directories(cluster._raft_groups(), tmp_path)
+
+    def mass_write(key: str) -> dict:
+        return json.loads(run("history", tmp_path, key, "--json")[1].splitlines()[-1])["mass_writes"][-1]
+
+    simulate(body, seed=1)
+    with in_this_process():
+        found = mass_write(KEYS[-1])
+        assert [found[name] for name in ("kind", "keys", "groups", "whole")] == [kind, 60, [1, 2], True]
+        code, out, said = run(*shlex.split(run("history", tmp_path, KEYS[-1])[1].splitlines()[-1])[2:-2])
+        assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS, "good")
+        assert code == 0 and "middle" not in said
+        inside = "scan", tmp_path, "--at", iso(found["last_ms"] - 100)
+        assert f"The last time before it is {iso(found['first_ms'] - 1)}" in run(*inside)[2]
+        assert "middle" not in run(*inside, "--prefix", "other")[2] + run(*inside[:3], iso(found["last_ms"]))[2]
+        assert "now 14" in run("history", tmp_path, "counter")[1]
+        owner = json.loads(run("history", tmp_path, KEYS[-1], "--json")[1].splitlines()[0])["peer"]
+        shutil.rmtree(tmp_path / ({"server-1-0", "server-2-0"} - {owner}).pop() / "past")
+        assert not mass_write(KEYS[-1])["whole"]
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_delete_warns_if_the_past_cannot_keep_it(tmp_path) -> None:
+    layout = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1, "past_bytes": 1 << 20}
+    with ProcessCluster(tmp_path, **layout), shardkv.connect_sync(tmp_path, deadline_s=60) as kv:
+        for count, warnings in ((10, 0), (60, 1)):
+            kv.put_many(dict.fromkeys(KEYS[:count], bytes(20_000)), check=True)
+            done = CliRunner().invoke(delete, ["--prefix", "it", "--dir", str(tmp_path)])
+            assert (done.stdout, done.stderr.count("past_bytes = 1048576")) == (f"deleted {count} keys\n", warnings)
