@@ -106,8 +106,7 @@ def _given(*options: str) -> list[str]:
 @click.option(
     "--at",
     metavar="TIME",
-    help="Save the state at this time, from the disks in --from or --dir: ISO 8601 (UTC by default), seconds since 1970, "
-    "or `end`.",
+    help="Save the state at this time, from the disks in --from or --dir: any time that `inspect scan --at` takes.",
 )
 @click.option(
     "--without",
@@ -188,13 +187,10 @@ def backup(
 def _of_disks(
     disks: tuple[Path, ...], file: Target, at: str | None, without: tuple[int, ...], progress: Progress
 ) -> tuple[Totals, list[str]]:
-    from shardkv.tools.inspect.moments import parse_time
+    from shardkv.tools.cli.inspect.time_options import understood
     from shardkv.tools.recovery.disk_backup import back_up_disks
 
-    try:
-        at_ms = None if at is None else parse_time(at)
-    except ValueError as error:
-        fail(f"--at: {error}", USAGE)
+    at_ms = understood("--at", at, disks)
     return back_up_disks(disks, file, at_ms, without, progress)
 
 

@@ -20,7 +20,7 @@ from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_con
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.answers import typed
-from shardkv.tools.inspect.ask.beside import AtHand, heading_of
+from shardkv.tools.inspect.ask.beside import AtHand, end_of_logs, heading_of
 from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -29,9 +29,10 @@ from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
 from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.moments import KeyRange, parse_time
+from shardkv.tools.inspect.moments import KeyRange
 from shardkv.tools.inspect.starts import Start
 from shardkv.tools.inspect.summary import PeerSummary
+from shardkv.tools.inspect.times import parse_time
 from shardkv.tools.inspect.words import Row
 
 
@@ -303,21 +304,28 @@ class ClusterState:
     """Why acknowledged writes may be missing. Empty if the disks prove the answer."""
     notes: tuple[str, ...]
     """Other warnings, such as directories that were not read."""
+    at_ms: int | None = field(default=None, compare=False)
+    """The time that was understood, in ms since 1970. None for the end of the disks, and for a backup."""
 
 
 def cluster_state(
     *paths: str | os.PathLike[str], at: datetime | float | str = "end", prefix: str | bytes = b""
 ) -> ClusterState:
     """The committed keys that begin with `prefix`, all in memory. `paths` are directories of a cluster or of its peers, or
-    one backup. `at` is a datetime, seconds since 1970, or a text as for ``inspect scan --at``. Raises `DiskError` if a shard
+    one backup. `at` is a datetime (local time if it has no zone), seconds since 1970, or a text as for
+    ``inspect scan --at`` (UTC if it has no zone). Raises `DiskError` if a shard
     cannot be read, for example because the time is no longer kept."""
     if not paths:
         raise TypeError("cluster_state() needs a directory or a backup")
     keys = KeyRange().within(prefix.encode() if isinstance(prefix, str) else prefix)
     values, expiries = {}, {}
-    with _disk_errors(), cluster_at([Path(path).absolute() for path in paths], parse_time(at), keys) as found:
+    places = [Path(path).absolute() for path in paths]
+    at_ms = parse_time(at, lambda: end_of_logs(places))
+    with _disk_errors(), cluster_at(places, at_ms, keys) as found:
         for row in found.rows():
             values[row.key] = row.value, row.version
             if row.expires_ms:
                 expiries[row.key] = row.expires_ms
-    return ClusterState(MappingProxyType(values), MappingProxyType(expiries), tuple(found.limits), tuple(found.notes))
+    return ClusterState(
+        MappingProxyType(values), MappingProxyType(expiries), tuple(found.limits), tuple(found.notes), at_ms
+    )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from shardkv.config import shard_of
@@ -13,33 +12,9 @@ from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.words import clock
 
-END = "end"
-_EPOCH = datetime.fromtimestamp(0, UTC)
-
-
-def parse_time(value: str | float | datetime) -> int | None:
-    """Milliseconds since 1970, rounded down, or None for `END`. Raises `ValueError`."""
-    if value == END:
-        return None
-    try:
-        if isinstance(value, datetime):
-            moment = value.astimezone(UTC)
-        elif isinstance(value, str) and not value.replace(".", "", 1).isdecimal():
-            moment = datetime.fromisoformat(value.removesuffix(" UTC"))
-        else:
-            moment = _EPOCH + timedelta(seconds=float(value))
-        time_ms = (moment.replace(tzinfo=moment.tzinfo or UTC) - _EPOCH) // timedelta(milliseconds=1)
-    except (ValueError, OverflowError):
-        time_ms = 0
-    if time_ms <= 0:
-        raise ValueError(
-            f"{value!r:.60} is not a date with a time (2026-01-31T12:00:00Z), seconds since 1970, or {END}"
-        )
-    return time_ms
-
 
 def iso(time_ms: int) -> str:
-    """A time as `parse_time` takes it."""
+    """A time as `times.parse_time` takes it."""
     return clock(max(time_ms, 1)).replace(" ", "T") + "Z"
 
 

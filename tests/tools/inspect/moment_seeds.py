@@ -23,10 +23,11 @@ import trio
 from shardkv import disks
 from shardkv.tools.demos.stories import LIMITS
 from shardkv.tools.inspect.ask import moment
-from shardkv.tools.inspect.moments import iso, parse_time
+from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.scan import events_of
 from shardkv.tools.inspect.read.window import open_window
+from shardkv.tools.inspect.times import parse_time
 from shardkv.tools.recovery.disk_backup import back_up_disks
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories

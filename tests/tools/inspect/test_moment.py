@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
+import time
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,7 +25,9 @@ from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import open_backup
 from shardkv.tools.inspect.ask import owners
-from shardkv.tools.inspect.moments import Controllers, GroupAt, ShardAt, iso, parse_time
+from shardkv.tools.inspect.moments import Controllers, GroupAt, ShardAt, iso
+from shardkv.tools.inspect.times import parse_time
+from shardkv.tools.inspect.words import clock
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
@@ -113,7 +117,8 @@ def quick():
 
 def scan(*words) -> tuple[int, dict[str, str], str]:
     done = call("inspect", "scan", "--json", *words)
-    return done.exit_code, {row["key"]: row["value"] for row in map(json.loads, done.stdout.splitlines())}, done.stderr
+    said = re.sub(r"\Ashardkv: --at is .* UTC\n", "", done.stderr)
+    return done.exit_code, {row["key"]: row["value"] for row in map(json.loads, done.stdout.splitlines())}, said
 
 
 def back_up(file: Path, places, *words):
@@ -210,7 +215,7 @@ def test_bad_input_gets_one_line(played, tmp_path):
     back_up(file := tmp_path / "backup", [played.late])
     (tmp_path / "cut").write_bytes(file.read_bytes()[:-1])
     for code, *words in (
-        *((2, played.late, "--at", at) for at in ("", "noon", "12:00:00", "nan", "-5", "1767225600000")),
+        *((2, played.late, "--at", at) for at in ("", "noon", "25:00:00", "500ms", "nan", "-5", "1767225600000")),
         (2, played.late, played.early),
         (2, file, "--at", played.before),
         (3, tmp_path / "cut"),
@@ -224,6 +229,33 @@ def test_bad_input_gets_one_line(played, tmp_path):
 def test_the_forms_of_a_time():
     forms = ("2026-01-01 00:00:00.123 UTC", "2026-01-01T01:00:00.1239+01:00", "1767225600.123", 1767225600.123)
     assert {*map(parse_time, (*forms, datetime(2026, 1, 1, 0, 0, 0, 123000, UTC)))} == {1767225600123}
+
+
+def test_each_printed_time_can_be_given_to_each_option(played, quick, tmp_path):
+    shown = clock(ms := parse_time(played.before))
+    peer, east = played.late / "server-1-0", clock(ms + 3_600_000)[11:] + "+01:00"
+    for text in (shown, f"{shown} UTC", iso(ms), shown[11:], east, f"{ms}ms"):
+        done = call("inspect", "get", played.late, A, "--at", text)
+        assert done.stdout.endswith("old\n") and done.stderr == f"shardkv: --at is {shown} UTC\n"
+        said = call("inspect", "log", peer, "--since", text, "--until", text).stderr
+        assert f"--since is {shown} UTC\nshardkv: --until is {shown} UTC" in said
+    assert f"--at is {shown} UTC" in back_up(tmp_path / "backup", [played.late], "--at", shown[11:]).stderr
+    assert disks.cluster_state(played.late, at=shown[11:]).at_ms == ms
+    assert f"write {ms}ms" in call("inspect", "log", peer, "--since", ms).stderr
+
+
+def test_relative_and_local_times_and_the_bounds_of_a_range(monkeypatch):
+    for text in ("5m ago", "5m", "300s", "5 min ago"):
+        assert time.time() * 1000 - 1 <= parse_time(text) + 300_000 <= time.time() * 1000
+    assert [parse_time(text, bound=True) for text in ("0", "-5", "1e12", "1.0006")] == [0, -5000, 10**15, 1001]
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", "EAST-2")
+            time.tzset()
+            forms = "2026-01-01 01:00 local", "01:00 local", datetime(2026, 1, 1, 1), "2025-12-31 23:00"
+            assert {parse_time(one, lambda: 1767222001000) for one in forms} == {1767222000000}
+    finally:
+        time.tzset()
 
 
 def test_the_disks_of_one_machine_are_restored_without_any_other_file(used_disks, tmp_path):

@@ -11,9 +11,10 @@ import trio
 from shardkv import disks
 from shardkv.peer.past import FRAME_BYTES, _read_frame
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.inspect.moments import iso, parse_time
+from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.window import open_window
+from shardkv.tools.inspect.times import parse_time
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate

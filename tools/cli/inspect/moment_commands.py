@@ -11,21 +11,18 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.cli.inspect.time_options import understood
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, warn
 from shardkv.tools.common.json_rows import json_row
 from shardkv.tools.inspect.ask.moment import ClusterAt, KeyAt, cluster_at
-from shardkv.tools.inspect.moments import END, KeyRange, iso, parse_time
+from shardkv.tools.inspect.moments import KeyRange, iso
 from shardkv.tools.inspect.words import counted, quoted
 
 
 @contextmanager
 def _answer(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int | None) -> Iterator[ClusterAt]:
     """Afterwards it prints the notes and limits, and exits if there is a limit."""
-    try:
-        at_ms = parse_time(END if at is None else at)
-    except ValueError as error:
-        fail(f"--at: {error}", USAGE)
-    with cluster_at(paths, at_ms, keys, shards=shards) as found:
+    with cluster_at(paths, understood("--at", at, paths), keys, shards=shards) as found:
         yield found
     sys.stdout.flush()
     for line in (*found.notes, *(f"may be incomplete: {limit}" for limit in found.limits)):

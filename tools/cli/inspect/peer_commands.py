@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
-from datetime import UTC, datetime, time
 from itertools import islice
 from pathlib import Path
 from typing import Any, get_args
@@ -21,8 +19,10 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.tools.cli.common import json_option, put_out, put_table
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, peer_places, places, progress_bar
 from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
+from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.cli.legacy import FIRST, log_options
 from shardkv.tools.common.failure import NEGATIVE, warn
+from shardkv.tools.inspect import times
 from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -108,30 +108,10 @@ def _info_lines(key: str, value: Any) -> list[str]:
 # --- log -------------------------------------------------------------------------------------------------------------
 
 
-class _TimeOfDay(int):
-    """Milliseconds since midnight."""
-
-
-class _Time(click.ParamType[int]):
-    """A time in ISO 8601 (UTC if it names no zone) or in seconds since 1970. It becomes ms since 1970. A time of day
-    (UTC) becomes a `_TimeOfDay`."""
+class _Time(click.types.StringParamType):
+    """It is parsed later, when the disks are known."""
 
     name = "time"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """See `click.ParamType`."""
-        try:
-            return round(float(value) * 1000)
-        except (ValueError, OverflowError):
-            pass
-        try:
-            if re.fullmatch(r"\d\d:[\d:.]+", value):
-                moment = datetime.combine(datetime.fromtimestamp(0, UTC), time.fromisoformat(value), UTC)
-                return _TimeOfDay(round(moment.timestamp() * 1000))
-            moment = datetime.fromisoformat(value)
-        except ValueError:
-            self.fail(f"{value!r} is not ISO 8601 (2026-01-31T12:00:00), 12:00:00 or seconds since 1970", param, ctx)
-        return round((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
 def _session(context: click.Context, parameter: click.Parameter, value: str | None) -> Row:
@@ -155,9 +135,7 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
 @click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with an operation of this kind.")
 @click.option("--term", type=click.IntRange(0), help="Only of this term.")
-@click.option(
-    "--since", "since_ms", type=_Time(), help="Not before this time: ISO 8601, a time of day, or seconds since 1970."
-)
+@click.option("--since", "since_ms", type=_Time(), help=f"Not before this time: {times.FORMS}.")
 @click.option("--until", "until_ms", type=_Time(), help="Not after this time.")
 @click.option("--key", help="Only with an operation on this key.")
 @click.option("--prefix", help="Only with an operation on a key that begins with this.")
@@ -214,7 +192,10 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
     if rest["outcomes"] and (redact or count or rest["raw"] or rest["machine"] or form == "diag"):
         raise click.UsageError("--outcomes does not go with --redact, --count, --raw, --machine and --format diag")
     form = "jsonl" if as_json and form == "table" else form
-    wanted, scope = _conditions(rest) | {"salt": os.urandom(16).hex() if redact else None}, scope_of([directory])
+    wanted, scope = (
+        _conditions(rest, directory) | {"salt": os.urandom(16).hex() if redact else None},
+        scope_of([directory]),
+    )
     counts: Counter[str] = Counter()
     if scope.folders:
         found = [*peer_places([directory], reads_old=True), *scope.aside]
@@ -242,11 +223,12 @@ _IN_TRANSACTIONS = {
 }
 
 
-def _conditions(options: Row) -> Row:
+def _conditions(options: Row, directory: Path) -> Row:
     """The options for the reader."""
     found = log_options(options)
     found |= found.pop("session")
-    found["of_day"] = [name for name in ("since_ms", "until_ms") if isinstance(found[name], _TimeOfDay)]
+    for name in ("since", "until"):
+        found[f"{name}_ms"] = understood(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
     keys = {name: key_hex(found[name], found["in_hex"]) for name in ("key", "prefix") if found[name]}
     return found | {"prefix": None} | keys
 

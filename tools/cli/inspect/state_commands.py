@@ -28,6 +28,7 @@ from shardkv.tools.inspect.ask.scope import is_folder, scope_of
 from shardkv.tools.inspect.judge.key_history import key_history, what_concerns_the_key
 from shardkv.tools.inspect.phrases import STORED_STATE
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
+from shardkv.tools.inspect.times import FORMS
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, is_text, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -45,7 +46,7 @@ THROUGH_LOG = click.option(
 AT = click.option(
     "--at",
     metavar="TIME",
-    help="Read a whole cluster as of this time: ISO 8601 (UTC by default), seconds since 1970, or `end`.",
+    help=f"Read a whole cluster as of this time: {FORMS}.",
 )
 EXPORT = click.option(
     "--export",

@@ -14,7 +14,8 @@ from pathlib import Path
 
 from shardkv.places import peer_directories, split_name
 from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in, kept_by
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines
+from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
@@ -135,3 +136,18 @@ def unknown_author(by: str | None, names: Mapping[str, str]) -> Iterator[str]:
     name = (by or "").removeprefix("token ")
     if name not in ("", "operator", "peer", "unknown", *names.values()) and not re.search(r" |^[0-9a-f]{16}$", name):
         yield f"no controller at hand knows a token {name!r}: if it was revoked, its writes are listed under its id"
+
+
+def end_of_logs(paths: Iterable[Path]) -> int:
+    """The time of the last entry at these places, or in these clusters. 0 if none has a time."""
+    scope = scope_of(paths)
+    return max(map(_end_of_log, (*scope.places, *scope.aside)), default=0)
+
+
+def _end_of_log(place: Path) -> int:
+    with suppress(Unreadable):  # the answer itself reports that
+        for kept in (False, True):
+            for block in log_lines(place, "jsonl", tail=1, since_ms=1, raw=True, kept=kept):
+                if block["text"]:
+                    return int(json.loads(block["text"])["time_ms"])
+    return 0

@@ -10,7 +10,7 @@ import json
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from heapq import merge
 from io import StringIO
 from operator import attrgetter, itemgetter
@@ -22,11 +22,11 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of,
 from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.group_history import KEPT, GroupHistory, Run, renewals_after
 from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, read_each
-from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
+from shardkv.tools.inspect.ask.traces import one_cluster
 from shardkv.tools.inspect.summary import PeerSummary
-from shardkv.tools.inspect.words import DAY_MS, Row, has_no_log
+from shardkv.tools.inspect.words import Row, has_no_log
 
-ALL_ENTRIES: Row = {"first": 0, "of_day": [], **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
+ALL_ENTRIES: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
 """The options that `ClusterLog.entries` needs, without any condition."""
 
 
@@ -77,19 +77,14 @@ class ClusterLog:
             yield from map(itemgetter(1), merge(*(_due(map(json.loads, file)) for file in files), key=itemgetter(0)))
 
     def _completed(self, wanted: Row) -> Row:
-        """With what a peer cannot know alone. A time of day is on the day on which the newest log ends."""
+        """With what a peer cannot know alone."""
         controllers = [place for place, head in self._heads.items() if head.gid == 0]
         any_head = next(iter(self._heads.values()))
         counts = (head.shard_count for head in self._heads.values() if head.gid)
         shards = wanted["shards"] or next(filter(None, counts), None) or AtHand(max(self._heads)).shards
-        end_ms = 0
-        for place in self._heads if wanted["of_day"] else ():
-            with suppress(Unreadable):
-                end_ms = max([end_ms, *(run["to_ms"] for run in read_trace(place).runs)])
-        times = {name: wanted[name] + end_ms // DAY_MS * DAY_MS for name in wanted["of_day"]}
         names = token_names_of(controllers, any_head.cluster)
         self.limits += unknown_author(wanted.get("by"), names)
-        return wanted | times | {"of_day": [], "shards": shards, "authors": True, "names": names}
+        return wanted | {"shards": shards, "authors": True, "names": names}
 
     def _group(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
         for place, head in heads.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from shardkv.tools.inspect.words import Row, safe
 
 NEWER_OPTIONS = {
-    "log": ("outcomes", "shards", "of_day", "prefix", "by", "authors", "names", "kept"),
+    "log": ("outcomes", "shards", "prefix", "by", "authors", "names", "kept"),
     "sketch": ("kept",),
     "trace": ("known",),
 }

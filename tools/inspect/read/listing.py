@@ -51,7 +51,7 @@ class Wanted:
     `key` and `prefix` are in hex. `by` is an author as `token_name` words it, or only the noun, name or id in that.
     `session` is [client] or [client, sequence number]; a client also fits if its number begins with the
     hex digits `client`. Times are in ms since 1970. Those that `of_day` names count from the beginning of the day on
-    which the log ends.
+    which the log ends; only callers before 0.8.0 send it.
     """
 
     first: int = 0

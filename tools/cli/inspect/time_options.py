@@ -1,0 +1,29 @@
+"""The options that take a time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.inspect.ask.beside import end_of_logs
+from shardkv.tools.inspect.times import LAST_MS, parse_time
+from shardkv.tools.inspect.words import clock
+
+
+def understood(option: str, text: str | None, paths: Sequence[Path], *, bound: bool = False) -> int | None:
+    """As `parse_time`, for the disks at these paths, and None for no text. It shows the moment on standard error. Raises
+    `Failure`."""
+    if text is None:
+        return None
+    try:
+        time_ms = parse_time(text, lambda: end_of_logs(paths), bound=bound)
+    except ValueError as error:
+        fail(f"{option}: {error}", USAGE)
+    if time_ms is None and bound:
+        time_ms = end_of_logs(paths)
+    if time_ms is not None and time_ms >= LAST_MS:
+        warn(f"{option} is after the year 9999: for milliseconds, write {time_ms // 1000}ms")
+    elif time_ms is not None:
+        warn(f"{option} is {clock(time_ms) if time_ms else '1970-01-01 00:00:00.000'} UTC")
+    return time_ms

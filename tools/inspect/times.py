@@ -1,0 +1,55 @@
+"""The one parser of the times that users give: to --at, --since and --until, and in Python."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, time, timedelta
+
+END = "end"
+FORMS = "2026-01-31T12:00:00, 12:00:00 (both UTC by default), '5m ago', seconds since 1970, 1769860800000ms, or end"
+_EPOCH = datetime.fromtimestamp(0, UTC)
+LAST_MS = 253_402_300_800_000
+"""The end of the year 9999."""
+_UNITS_S = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+_AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
+
+
+def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *, bound: bool = False) -> int | None:
+    """Milliseconds since 1970, or None for `END`. A time of day is on the day of `end_ms()`, and a datetime without a
+    zone is local, as everywhere in Python. Raises `ValueError`.
+
+    A moment is rounded down, and must be a date after 1970. A `bound` of a range is rounded to the nearest millisecond,
+    and may be any number."""
+    if value == END:
+        return None
+    try:
+        micros = _micros(value, end_ms)
+        if bound:
+            return round(micros / 1000)
+        if 0 < micros // 1000 < LAST_MS:
+            return micros // 1000
+    except (ValueError, OverflowError):
+        pass
+    raise ValueError(f"{value!r:.60} is not a time: give {FORMS}")
+
+
+def _micros(value: str | float | datetime, end_ms: Callable[[], int]) -> int:
+    if isinstance(value, datetime):
+        return ((value if value.tzinfo else value.astimezone()) - _EPOCH) // timedelta(microseconds=1)
+    with suppress(ValueError):
+        seconds, part = divmod(float(value), 1)
+        return int(seconds) * 1_000_000 + round(part * 1e6)
+    text = str(value).removesuffix(" UTC")
+    if re.fullmatch(r"\d{12,}ms", text):  # a shorter one would look like a duration
+        return int(text[:-2]) * 1000
+    if ago := _AGO.fullmatch(text):
+        return _micros(datetime.now(UTC) - timedelta(seconds=float(ago[1]) * _UNITS_S[ago[2]]), end_ms)
+    zone = UTC if text == (text := text.removesuffix(" local")) else None
+    if re.match(r"\d\d:", text):
+        of_day = time.fromisoformat(text)
+        moment = datetime.combine(datetime.fromtimestamp(end_ms() // 1000, of_day.tzinfo or zone), of_day)
+    else:
+        moment = datetime.fromisoformat(text)
+    return _micros(moment.replace(tzinfo=moment.tzinfo or zone), end_ms)
