@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
@@ -59,14 +60,21 @@ def number(value: float) -> str:
 _TIME_STEPS_S = (10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 28800, 86400)
 
 
+def _utc(zero_ms: int, after_s: float) -> str:
+    seconds, ms = divmod(zero_ms + round(1000 * after_s), 1000)
+    return f"{datetime.fromtimestamp(min(seconds, 1e11), UTC):%Y-%m-%d %H:%M:%S}.{ms:03}"
+
+
 @dataclass(frozen=True)
 class Axis:
-    """Maps values to places between 0 and 1. `unit` is "s" for times, or the name of what is counted ("shard")."""
+    """Maps values to places between 0 and 1. `unit` is "s" for times, or the name of what is counted ("shard").
+    With `zero_ms`, the wall time of the value 0, times are shown in UTC."""
 
     begin: float
     end: float
     log: bool = False
     unit: str = ""
+    zero_ms: int = 0
 
     @classmethod
     def over(cls, values: Iterable[float], log: bool = False, room: float = 1.0) -> Axis:
@@ -89,8 +97,10 @@ class Axis:
             return [(self.at(10.0**power), number(10.0**power)) for power in powers]
         least = (self.end - self.begin) / most or 1.0
         step = self._step(least if self.unit in ("", "s") else max(least, 1.0))
-        first, last = math.ceil(self.begin / step - 1e-9), math.floor(self.end / step + 1e-9)
-        return [(self.at(step * count), self._text(step * count, step)) for count in range(first, last + 1)]
+        shift = self.zero_ms % (1000 * step) / 1000
+        first, last = math.ceil((self.begin + shift) / step - 1e-9), math.floor((self.end + shift) / step + 1e-9)
+        values = (step * count - shift for count in range(first, last + 1))
+        return [(self.at(value), self._text(value, step)) for value in values]
 
     def _step(self, least: float) -> float:
         if self.unit == "s" and least > _TIME_STEPS_S[0]:
@@ -102,6 +112,9 @@ class Axis:
     def _text(self, value: float, step: float) -> str:
         if self.unit != "s":
             return f"{self.unit} {value:g}" if self.unit else number(value)
+        if self.zero_ms:
+            text = _utc(self.zero_ms, value)
+            return text[:16] if step >= 7200 else text[11:19] if step >= 1 else text[11:]
         scale, unit = (3600, "h") if step >= 3600 else (60, "min") if step >= 60 else (1, "s")
         return f"{value / scale:.12g} {unit}"
 
@@ -245,12 +258,13 @@ ROLES = (
 _DOES = {"leader": "leads", "candidate": "asks for votes", "follower": "follows"}
 
 
-def roles(changes: Iterable[tuple[float, str, int]], end: float) -> Iterator[Span]:
+def roles(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: int = 0) -> Iterator[Span]:
     """What a peer was from when to when, in the kinds `ROLES`. A change is (time, role, term), with the role "" when
-    the peer goes down. `end` is where the lane ends."""
+    the peer goes down. `end` is where the lane ends. For `zero_ms` see `Axis`."""
     for (begin, role, term), (until, _, _) in pairwise([*changes, (end, "", 0)]):
         if role:
-            text = f"{_DOES[role]} in term {term} ({begin:.3f} to {until:.3f} s)"
+            when = " to ".join(_utc(zero_ms, at)[11:] if zero_ms else f"{at:.3f}" for at in (begin, until))
+            text = f"{_DOES[role]} in term {term} ({when} {'UTC' if zero_ms else 's'})"
             yield Span(role, begin, until, text, f"term {term}", term)
 
 

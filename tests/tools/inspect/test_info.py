@@ -1,4 +1,4 @@
-"""`inspect info` begins with what the peer would recover."""
+"""`inspect info` begins with what the peer is, and what it would recover."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import CLUSTER, Made, command, commands, noop
+from tests.tools.inspect.made import CLUSTER, Made, command, commands, noop, note
 from tests.tools.inspect.played_peer import make_past
 from tests.tools.inspect.small_peer import damage_record
 
@@ -17,7 +17,8 @@ def test_a_controller_recovers_the_configuration_in_its_log(tmp_path: Path) -> N
     steps = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1), in_force(SECOND, 1)]
     log = [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(steps))]
     directory = Made(0, log, 5, gid=0).write(tmp_path)
-    assert run("info", directory)[1].splitlines()[:2] == [
+    assert run("info", directory)[1].splitlines()[:3] == [
+        "server-0-0 is a controller, which assigns shards to groups. It does not run.",
         "server-0-0 would recover configuration 1 with change 2 unfinished, from an empty state plus 5 entries",
         "  its log has 1 more entry, which this disk does not mark as committed; then it has configuration 2",
     ]
@@ -54,4 +55,11 @@ def test_an_old_log_beside_a_new_state_is_a_finding(tmp_path: Path) -> None:
     shutil.rmtree(directory / "log")
     shutil.copytree(make_past(1, 5).write(tmp_path / "old", 5, 5) / "log", directory / "log")
     code, out, _ = run("info", directory)
-    assert code == 1 and "log/ and state/ do not fit" in out.splitlines()[0]
+    assert code == 1 and "log/ and state/ do not fit" in out.splitlines()[1]
+
+
+def test_the_first_line_says_how_the_last_run_ended(tmp_path: Path) -> None:
+    for last, words in (("stop", "It was stopped cleanly."), ("vote", "It has crashed or was killed.")):
+        peer = Made(0, [command(2, 2, in_force(FIRST, 0))], 2, gid=0, journal=[note(0, "start", 1), note(1, last, 2)])
+        out = run("info", peer.write(tmp_path / last))[1]
+        assert out.splitlines()[0].endswith(words) and "group 1 has shard" in out and "…" not in out

@@ -18,7 +18,7 @@ from shardkv.tools.inspect.words import multiline
 from tests.support.chromium import Tab, chromium
 from tests.support.disks import in_force, posted
 from tests.tools.inspect.helpers import browser_data, run
-from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop
+from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
 from tests.tools.inspect.played_peer import make_past
 
 EVIL = "</script><img/onerror=alert(1)>"
@@ -177,3 +177,27 @@ def test_of_a_long_log_only_the_visible_rows_are_drawn(tab: Tab, tmp_path: Path)
     tab.press("k", "Home", "j")
     assert "put key = 2 done" in tab.text("#list [aria-selected=true]")
     assert tab.value("document.querySelectorAll('*').length") < 1000
+
+
+@pytest.mark.system
+def test_events_stand_between_the_entries_and_the_chart_chooses_a_range(tab: Tab, tmp_path: Path) -> None:
+    journal = [note(0, "start", 1), note(5, "leader", 2, 0), note(44, "start", 2, boot=2), note(48, "leader", 3, 0, 2)]
+    log = [noop(2, 2, 0), *commands(3, 4, 2), noop(5, 3, 0, 2), *commands(6, 7, 3)]
+    Made(0, log, 7, gid=0, journal=[*journal, note(100, "stop", 3, boot=2)]).write(tmp_path)
+    load(tab, page_of(tmp_path))
+    listed = "all('#list .op').map(({children}) => children[2].textContent || children[4].textContent).join(' ')"
+    assert tab.value(listed) == (everything := "1 start election 2 3 4 crash start election 5 6 7 stop")
+    assert "1 crash on 1 of 1 peer, and 2 elections" in tab.text("h1 + p")
+    assert "22:13:20.030" in tab.text(".timed .ticks") and "22:13:20.030" in tab.text("#op-4")
+    tab.click("#op-6")
+    assert "server-0-0 crashed or was killed" in tab.text("#details")
+    box = tab.value(
+        "all('.timed .track')[0].scrollIntoView({block: 'center'}), all('.timed .track')[0].getBoundingClientRect().toJSON()"
+    )
+    for kind, place in (("mousePressed", 0.65), ("mouseMoved", 0.5), ("mouseMoved", 0.35), ("mouseReleased", 0.35)):
+        x, y = box["x"] + place * box["width"], box["y"] + 9
+        tab.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+    assert (tab.value(listed), tab.text("#range")) == ("4 crash start election 5 6", "22:13:20.035 to 22:13:20.065 ✕")
+    assert tab.text("#now").startswith("2023-11-14 22:13:20.100 UTC"), "the slider stays"
+    tab.click("#range")
+    assert tab.value(listed) == everything

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_in
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.phrases import is_token_or_operator
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, safe
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, named, safe
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
 KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
@@ -52,7 +52,7 @@ def info(directories: list[Path], as_json: bool) -> None:
     state_hash state_hash_now without_state without_log config config_committed shards records records_wrong
     checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes} starts [{number
     time_ms clean snapshot replayed last repaired configuration_num unfinished_change snapshots_received text}]
-    and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
+    stopped_cleanly and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
     Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
     or if one of them cannot be used (without_log or without_state says why).
     """
@@ -68,9 +68,10 @@ def info(directories: list[Path], as_json: bool) -> None:
 
 
 def _print_info(place: Path, found: Row) -> None:
-    from rich.table import Table
+    from rich.table import Column, Table
     from rich.text import Text
 
+    click.echo("\n".join(map(safe, _story(found))))
     if recovers := found["recovers"]:
         click.echo(safe(f"{found['name']} would recover {recovers['text']}"))
         if recovers["later_text"]:
@@ -78,20 +79,48 @@ def _print_info(place: Path, found: Row) -> None:
             peer = AtHand(place)
             if peer.committed > recovers["snapshot"] + recovers["entries"]:
                 click.echo(f"  the disks at hand show that the entries up to {peer.committed} are committed")
-    for start in (found.get("starts") or [])[-1:]:
-        click.echo(safe(f"  start {start['number']} at {clock(start['time_ms'])} UTC: {start['text']}"))
     if past := found.get("past"):
         since = f" ({clock(past['time_ms'])} UTC)" if past["time_ms"] else ""
         first = f"entry {past['first'][1]}{since}" if past["first"][1] else "the beginning"
         click.echo(f"  earlier states can be read back to {first}")
-    table = Table(title=None if recovers else found["name"], show_header=False, title_justify="left")
+    table = Table(Column(), Column(overflow="fold"), show_header=False)
     for key, value in found.items():
         if value is not None and key not in ("recovers", "starts"):
             table.add_row(_LABELS.get(key, key), Text("\n".join(map(safe, _info_lines(key, value)))))
     put_table(table)
 
 
+def _story(found: Row) -> Iterator[str]:
+    """What the peer is, how it is doing, and what its last start recovered."""
+    what = (
+        f"a peer of group {found['gid']}, which stores keys"
+        if found["gid"]
+        else "a controller, which assigns shards to groups"
+    )
+    what = what if found["cluster"].strip("0") else "an embedded store"
+    ended = {True: "It was stopped cleanly", False: "It has crashed or was killed", None: "It does not run"}
+    yield f"{found['name']} is {what}. {'It runs' if found['running'] else ended[found.get('stopped_cleanly')]}."
+    if found["records_wrong"]:
+        yield f"  its disk is damaged: {found['checksums']}"
+    if starts := found.get("starts"):
+        crashes, last = sum(one["clean"] is False for one in starts), starts[-1]
+        least = "at least " * any(one["clean"] is None for one in starts)
+        yield f"  its disk records {counted(len(starts), 'start')}" + f", {least}{crashes} after a crash" * bool(
+            crashes
+        )
+        yield f"  the last one, at {clock(last['time_ms'])} UTC: {last['text']}"
+        if count := last["snapshots_received"]:
+            yield f"  after that, its leader sent it {counted(count, 'snapshot')}"
+
+
 _LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
+
+
+def _owners(config: str) -> Iterator[str]:
+    parts = json.loads(config or "{}")
+    for gid, peers in parts.get("Groups", {}).items():
+        shards = (shard for shard, owner in enumerate(parts["Shards"]) if owner == int(gid))
+        yield f"group {gid} has {named('shard', shards)}: {', '.join(peers)}"
 
 
 def _info_lines(key: str, value: Any) -> list[str]:
@@ -101,7 +130,7 @@ def _info_lines(key: str, value: Any) -> list[str]:
         return [f"{s}: {state}, num {num}, {rows} rows" for s, state, num, _, rows, *_ in value] or ["none"]
     if key in ("config", "config_committed"):
         following = "" if value["next"] is None else f", changing to {value['next']}"
-        return [f"{value['num']}{following}", *filter(None, [value.get("damaged") or value["json"]])]
+        return [f"{value['num']}{following}", *filter(None, [value.get("damaged")]), *_owners(value["json"])]
     return (value or ["none"]) if key == "records_wrong" else [str(value)]
 
 

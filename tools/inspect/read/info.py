@@ -42,7 +42,8 @@ KEYS = (
     *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
     *("membership", "learners", "additions"),
     *("intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
-    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past", "starts"),
+    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past"),
+    *("starts", "stopped_cleanly"),
 )
 """The keys of `info --json`, in their order. Then come the sizes of log and state."""
 
@@ -71,7 +72,9 @@ def info(directory: Path) -> Row:
             found |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
         found["recovers"] = recovers(peer, found)
         with suppress(StoreError):  # `records_wrong` or `without_log` names the damage
-            found["starts"] = _starts(peer)
+            found["starts"] = _starts(journal := _journal(peer))
+            lines = [line["name"] for line in journal if line["name"] in ("start", "stop")]
+            found["stopped_cleanly"] = lines[-1] == "stop" if lines and not peer.running else None
         for kind, engine in peer.engines.items():
             sizes, map_bytes = engine.info(), read_file_sizes(engine.path).map_bytes
             found |= {
@@ -88,12 +91,16 @@ def info(directory: Path) -> Row:
 def starts(directory: Path) -> list[Row]:
     """Each `Start` in a peer's journal. Raises `NotThere` for a kvsrv, and `StoreError`."""
     with open_log(directory) as peer:
-        return _starts(peer)
+        return _starts(_journal(peer))
 
 
-def _starts(peer: OpenPeer) -> list[Row]:
+def _journal(peer: OpenPeer) -> list[Row]:
     with peer.log.read() as log:
-        return [asdict(start) for start in starts_in(map(asdict, read_journal(log)))]
+        return [{"name": line.name, "boot": line.boot, "time_ms": line.time_ms} for line in read_journal(log)]
+
+
+def _starts(journal: list[Row]) -> list[Row]:
+    return [asdict(start) for start in starts_in(journal)]
 
 
 def who(directory: Path) -> Row:

@@ -18,7 +18,7 @@ from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.cluster_log import ALL_ENTRIES, ClusterLog
 from shardkv.tools.inspect.ask.group_history import Fork, renewals_after
 from shardkv.tools.inspect.ask.traces import PeerTrace
-from shardkv.tools.inspect.judge.timeline import Configuration
+from shardkv.tools.inspect.judge.timeline import Configuration, Event
 from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, ranges, safe
 
 OPERATIONS_MAX = 100_000
@@ -27,11 +27,13 @@ CHARS_MAX = 32 << 20
 """They also share this much JSON."""
 TEXT_MAX = 1000
 """The words of an operation are cut after so many characters."""
+STORY = {"leader": "election", **{kind: kind for kind in ("start", "stop", "crash", "error", "snapshot")}}
+"""The kinds of events that stand between the entries, and their names there."""
 NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
 
 
 def log_browser(
-    traces: Sequence[PeerTrace], configs: Sequence[Configuration], hidden: Row
+    traces: Sequence[PeerTrace], configs: Sequence[Configuration], events: Sequence[Event], hidden: Row
 ) -> tuple[Widget | None, dict[int, list[Fork]]]:
     """The browser, or None if no peer has a log, and the forks of each group.
     `hidden` are the options of `listing.log` that redact values, if any."""
@@ -52,6 +54,11 @@ def log_browser(
     rest = {
         "limits": [*map(safe, [*limits, *log.limits]), f"values {values}", NOT_BY_KEY],
         "disks": [_disk(trace, traces) for trace in logs.values()],
+        "events": [
+            [one.time_ms, one.gid, one.term, STORY[one.kind], safe(f"{one.peer} {one.text}")]
+            for one in events
+            if one.kind in STORY and one.time_ms
+        ],
         "configs": [_config(config) for config in configs if config.committed],
     }
     packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(entries)}]]".encode())).decode()

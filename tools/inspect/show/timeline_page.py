@@ -29,7 +29,7 @@ from shardkv.tools.inspect.ask.group_history import Fork
 from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
 from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.judge.timeline import Configuration, Event, commitment, journal_events
-from shardkv.tools.inspect.words import clock, ranges, span
+from shardkv.tools.inspect.words import clock, counted, ranges, span
 
 CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""
@@ -87,15 +87,17 @@ def page(
     shown = [event for event in found if event.time_ms]
     begin = min((event.time_ms for event in shown), default=0)
     end = max((event.time_ms for event in shown), default=0)
-    axis = Axis(0.0, max(end - begin, 1) / 1000, unit="s")
-    text = f"{len(shown)} events in {span(end - begin)}, from {clock(begin)} UTC."
+    end = max([end, *(run["to_ms"] for trace in traces for run in (*trace.kept, *trace.runs) if shown)])
+    axis = Axis(0.0, max(end - begin, 1) / 1000, unit="s", zero_ms=begin)
+    text = f"{_crashes(found, traces)} {len(shown)} events in {span(end - begin)}, from {clock(begin)} UTC."
     if len(shown) < len(found):
         text += f" Without a time: {len(found) - len(shown)} more."
     # A leader without a journal has led at least since the first time in its term.
     drawn = [replace(one, time_ms=one.time_ms or one.order_ms) if one.kind == "leader" else one for one in found]
     drawn = [event for event in drawn if event.time_ms]
     lanes = [*_changes(configs, begin, axis.end), *_peers(traces, configs, drawn, begin, axis.end)]
-    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, timed=True)]
+    hint = "Times are in UTC." + " Drag across the chart to list only the entries of that range." * bool(browser)
+    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, hint, timed=True)]
     if steps := [event for event in shown if event.kind == "client"]:
         lane, grid = _steps(steps, begin)
         lanes.append(lane)
@@ -109,6 +111,13 @@ def page(
         blocks.append(_shards(configs))
     blocks.append(_events([event for event in found if event.kind != "client"], begin))
     return Page(f"What happened in cluster {traces[0].head.cluster[:8]}", blocks, text)
+
+
+def _crashes(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
+    crashed = [event.peer for event in found if event.kind == "crash"]
+    elections = counted(sum(event.kind == "leader" for event in found), "election")
+    who = f" on {len(set(crashed))} of {counted(len(traces), 'peer')}" * bool(crashed)
+    return f"The disks record {counted(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
 
 
 def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
@@ -183,7 +192,7 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
             spans.append(Span(event.kind, at, None, event.text))
     if not changes:
         spans.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
-    return [*roles(changes, end), *spans]
+    return [*roles(changes, end, begin), *spans]
 
 
 def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:

@@ -13,7 +13,7 @@ from shardkv.tools.inspect.ask.gather import Progress
 from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.traces import PeerTrace, read_trace
 from shardkv.tools.inspect.judge.findings import Verdict
-from shardkv.tools.inspect.judge.timeline import Event, configurations, events
+from shardkv.tools.inspect.judge.timeline import Event, configurations, events, journal_events
 from shardkv.tools.inspect.show.log_browser import log_browser
 from shardkv.tools.inspect.show.timeline_page import page
 from shardkv.tools.inspect.show.verdict_text import (
@@ -70,8 +70,10 @@ def verdict_page(
         hidden = {"salt": os.urandom(16).hex(), "keep_keys": True} if redact else {}
         old, configs = _old_disks(verdict, traces), configurations(traces)
         progress(0, 1)
-        browser, parted = log_browser([*traces, *old], configs, hidden)
-        whole = page(traces, events(traces) if found is None else found, configs, browser, old, parted)
+        found = events(traces) if found is None else found
+        story = [*found, *(event for trace in old for event in journal_events(trace))]
+        browser, parted = log_browser([*traces, *old], configs, story, hidden)
+        whole = page(traces, found, configs, browser, old, parted)
     peers = Grid("Peers", COLUMNS, 2)
     for peer in verdict.peers:
         peers.add(*cells(peer, verdict), bad=peer.name in verdict.suspects)
