@@ -149,7 +149,7 @@ def check_seed(seed: int) -> Counter:
             saved = disks.cluster_state(folder / "backup")
             assert (saved.values, saved.expires_ms) == (state.values, state.expires_ms)
             counts["backups"] += 1
-        ends = [moment.ask("heading", place)[0] for place in history.folder.glob("server-[12]-*")]
+        ends = [next(moment.ask("heading", place)) for place in history.folder.glob("server-[12]-*")]
         counts.update(moves=len(history.moves), compacted=sum(end["base"][1] > 0 for end in ends))
         for place in history.folder.glob("server-[12]-0"):
             with open_peer(place) as peer, open_window(peer, 3) as window:
