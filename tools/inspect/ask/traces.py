@@ -98,8 +98,9 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
 
 
 def gaps_of(group: Sequence[PeerTrace]) -> list[str]:
-    """The entries that no peer of a group has, in words."""
-    spans, compacted = (span for one in group for span in one.spans), max(one.head.base.index for one in group)
+    """The compacted entries that no peer of a group has, in words. Damaged ones are in `PeerTrace.gaps`."""
+    compacted = max(one.head.base.index for one in group)
+    spans = (span for one in group for span in one.spans if span[0] <= compacted)
     return gaps_in(group[0].gid, spans, compacted, {one.name: row["text"] for one in group for row in one.past})
 
 
