@@ -396,7 +396,8 @@ def request(request: str, folder: Path, connect: str | None, deadline: float | N
     if as_json:
         put_out({"state": str(state), "num": num, "why": why})
     elif state == "unknown":
-        click.echo("unknown: no change of this request waits, runs or has run. It was dropped, or has not arrived")
+        click.echo(state)
+        click.echo("No change of this request waits, runs or has run. It was dropped, or has not arrived.", err=True)
     else:
         click.echo(": ".join(part for part in (str(state), f"configuration {num}" if num else "", why) if part))
 
