@@ -43,6 +43,7 @@ LMDB_TESTS = (
     "tests/measure/compare_turns.py",
     "tests/store/",
     "tests/tools/recorded/corpus.py",
+    "tests/tools/simnet/test_outliving.py",
     "tests/tools/simnet/test_crashes.py",
     "tests/tools/simnet/test_restarts.py",
 )

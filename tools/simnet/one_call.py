@@ -151,7 +151,7 @@ class _Test:
                 error.add_note(NOT_STRICT)
             error.add_note(USE_FOLDER)
             raise
-        except Exception as error:
+        except Exception as error:  # tidy: it only adds advice
             if NEEDS_ASYNCIO in (notes := getattr(error, "__notes__", [])):
                 notes[notes.index(NEEDS_ASYNCIO)] = f"asyncio needs `folder=`: {USE_FOLDER}"
             elif self.began_empty or isinstance(error, FileNotFoundError):

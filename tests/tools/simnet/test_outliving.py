@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import runpy
 import sqlite3
 import tempfile
 from contextlib import closing
@@ -116,18 +117,24 @@ def test_lmdb_from_before_the_call_may_be_read_but_not_written(tmp_path) -> None
             sweep_of(lambda: db.begin(write=True).commit() or os.sync())
 
 
+def save_of(source, **variables):
+    """The function `save` of a module with this text."""
+    (file := Path(tempfile.gettempdir(), "models.py")).write_text(source)
+    return runpy.run_path(str(file), {"put": put, **variables}, "models")["save"]
+
+
 def test_objects_that_many_variables_reach_are_compared_once_and_in_one_run(monkeypatch) -> None:
     registry, parts, visits = [[] for _ in range(3000)], ModuleState._parts, []
-    module = {"__name__": "models", "put": put} | {f"field{n}": [registry] for n in range(30)}
-    exec(f"def save(): put('new'); return {', '.join(list(module)[2:])}", module)
+    fields = {f"field{n}": [registry] for n in range(30)}
+    save = save_of(f"def save(): put('new'); return {', '.join(fields)}", **fields)
     monkeypatch.setattr(ModuleState, "_parts", lambda self, thing: visits.append(id(thing)) or parts(self, thing))
-    assert ", all 11 " in sweep_of(module["save"])
+    assert ", all 11 " in sweep_of(save)
     assert visits.count(id(registry)) == 3
     with pytest.raises(NotSimulated, match=r"keeps in models\.field0"):
-        sweep_of(lambda: module["save"]()[-1][0][-1].append(1))
+        sweep_of(lambda: save()[-1][0][-1].append(1))
 
 
 def test_an_attribute_that_a_class_did_not_have_is_named() -> None:
-    exec("class Store: pass\ndef save(): put('new'); Store.latest = 1", module := {"__name__": "models", "put": put})
+    save = save_of("class Store: pass\ndef save(): put('new'); Store.latest = 1")
     with pytest.raises(NotSimulated, match=r"keeps in models\.Store\.latest is"):
-        sweep_of(module["save"])
+        sweep_of(save)
