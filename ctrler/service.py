@@ -203,9 +203,7 @@ class ControllerService:
         )
         self._level = level
         self._to_leader = not_leader
-        self._wall_ms = wall_ms
-        self._on_event = on_event
-        self._log = log
+        self._wall_ms, self._on_event, self._log = wall_ms, on_event, log
         self._queue: list[QueuedChange] = []
         self._running: QueuedChange | None = None
         self._cancelled: list[QueuedChange] = []
