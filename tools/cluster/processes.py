@@ -250,7 +250,7 @@ class PeerProcess:
                 if (event := self.event(kind)) is not None:
                     return event
                 if not running:
-                    raise ProcessError(f"{self.name}: {self.last_words()}")
+                    raise ProcessError(f"{self.name}: {self.last_words().removeprefix(f'{self.name}: ')}")
                 await trio.sleep(POLL_S)
         raise ProcessError(f"{self.name}: no {kind!r} event after {limit_s:.0f} s; its log is {self.log_file}")
 
