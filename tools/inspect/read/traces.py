@@ -24,14 +24,14 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
-from shardkv.ctrler.config_store import NEXT, request_key, unpack_outcome
+from shardkv.ctrler.config_store import CURRENT, NEXT, request_key, unpack_config, unpack_outcome
 from shardkv.ctrler.repairs import REPAIRS
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.raftlog.codec import CodecError, pack_membership
-from shardkv.raftlog.storage import read_applied, read_base, read_journal
+from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_journal
 from shardkv.raftlog.types import ZERO, Entry, EntryKind
-from shardkv.store.engine import StoreError
+from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.answers import Members, Move
 from shardkv.tools.inspect.read import info
@@ -39,7 +39,7 @@ from shardkv.tools.inspect.read.directory import OpenPeer, open_log
 from shardkv.tools.inspect.read.entry_source import EntrySource
 from shardkv.tools.inspect.read.readable import Gap, digest
 from shardkv.tools.inspect.read.scan import PAST, PROBE, events_of, record_of
-from shardkv.tools.inspect.read.state import record_in
+from shardkv.tools.inspect.read.state import moment, record_in
 from shardkv.tools.inspect.read.survey import log_shape
 from shardkv.tools.inspect.read.wording import change_of_members
 from shardkv.tools.inspect.words import Row
@@ -134,8 +134,17 @@ def _entries(peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap]
         yield run
 
 
+def _number_in_force(peer: OpenPeer) -> int:
+    """That of `info.committed_configuration`, which loads all modules of a peer. 0 if it cannot be read."""
+    for through_log in ("log" in peer.engines, False):
+        with suppress(CorruptLog, CorruptRecord, CodecError), moment(peer, through_log=through_log) as now:
+            value = record_in(now.machine, now.txn, CURRENT)
+            return 0 if value is None else unpack_config(value).num
+    return 0
+
+
 def _stored(peer: OpenPeer) -> Iterator[Row]:
-    current = {"type": "current", "num": info.committed_configuration(peer)["num"] or 0}
+    current = {"type": "current", "num": _number_in_force(peer)}
     with peer.view() as view:
         value = partial(record_in, view.machine, view.state)
 
