@@ -14,7 +14,6 @@ from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.ctrler.first_change import is_renewed
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines
 from shardkv.tools.inspect.commitment import Commitment, LogShape
 from shardkv.tools.inspect.summary import PeerSummary
@@ -67,6 +66,8 @@ Parting = tuple[int, list[tuple[int, tuple[str, ...]]]]
 
 def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
     """How often the controller with this heading was renewed later. Renewed ones begin a new log, which is no fork."""
+    from shardkv.ctrler.first_change import is_renewed  # which loads Trio
+
     same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
     return sum(one > head.incarnation and is_renewed(one) for one in same)
 
