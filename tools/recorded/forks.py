@@ -101,6 +101,14 @@ class Forks:
     def _inside(self, function: Callable[[], object], result: BinaryIO) -> None:
         os.register_at_fork(after_in_child=result.close)  # the program's own forks must not answer for it
         os.register_at_fork(after_in_child=faulthandler.disable)
+        in_threads: list[BaseException] = []
+
+        def thread_fails(args: threading.ExceptHookArgs) -> None:
+            if args.exc_value is not None and args.exc_type is not SystemExit:
+                in_threads.append(args.exc_value)
+            threading.__excepthook__(args)
+
+        threading.excepthook = thread_fails
         try:
             faulthandler.enable(result)
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -108,7 +116,7 @@ class Forks:
             sys.addaudithook(self._as_a_file_system)
             forget_event_loops()
             os.chdir(self.folder)
-            outcome = [function(), None]
+            outcome = [function(), Failure.of(in_threads[0]) if in_threads else None]
         except BaseException as error:  # noqa: BLE001  # tidy: the test raises it
             if result.closed and isinstance(error, SystemExit):
                 os._exit(error.code if isinstance(error.code, int) else error.code is not None)

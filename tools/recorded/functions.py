@@ -66,6 +66,16 @@ def call(runner: asyncio.Runner | None, function: Function, *args: object) -> ob
         raise
 
 
+def has_busy_threads() -> bool:
+    """Whether another thread has work left. Executors and Trio keep idle ones."""
+    busy = 0
+    for top in sys._current_frames().values():
+        files = {frame.f_code.co_qualname: frame.f_code.co_filename for frame, _ in traceback.walk_stack(top)}
+        waits = files.get("_worker", "").endswith("futures/thread.py") and "_WorkItem.run" not in files
+        busy += not (waits or "Future.set_result" in files or "WorkerThread._work" in files)
+    return busy > 1
+
+
 def forget_event_loops() -> None:
     """The test may be async. Its loop and its worker threads do not run in a fork."""
     core: Any = sys.modules["trio._core"]

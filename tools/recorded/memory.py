@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from shardkv.tools.recorded.lines import is_own
 from shardkv.tools.simnet.base.module_state import ModuleState, _names
 from shardkv.tools.simnet.base.own_code import is_tool
+from shardkv.tools.simnet.files.looks import can_cache
 
 
 class Variable(NamedTuple):
@@ -37,6 +38,8 @@ class Memory(ModuleState):
             if id(value := variable.read()) not in seen:
                 seen[id(value)] = value
                 self.variables += self._named_by(value, variable)
+        own = [one for one in seen.values() if type(one) is FunctionType and self._is_own(one.__module__)]
+        self.can_cache = can_cache(*(function.__code__ for function in own))
         caches = [one for one in (*gc.get_objects(), *seen.values()) if type(one) is _lru_cache_wrapper]
         self.caches = [one for one in caches if one.cache_info().currsize and not _is_of_a_tool(one)]
         self.variables = [one for one in self.variables if type(one.read()) not in (FunctionType, ModuleType)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import random
 import tempfile
@@ -21,7 +22,7 @@ from shardkv.tools.powercut.disk import BEGIN, Mark
 from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace
 from shardkv.tools.recorded.folder import Tree, read_tree, write_tree
 from shardkv.tools.recorded.forks import HANGS, Forks
-from shardkv.tools.recorded.functions import Failure, Function, Misuse, call, refusal, requires
+from shardkv.tools.recorded.functions import Failure, Function, Misuse, call, has_busy_threads, refusal, requires
 from shardkv.tools.recorded.lines import mark_lines
 from shardkv.tools.recorded.memory import Memory
 from shardkv.tools.recorded.replay import Owed, Replay, points
@@ -74,8 +75,8 @@ class Trial:
 
     # --- in the forks ----------------------------------------------------------------------------------------------------
 
-    def _program(self, mark: Marker) -> list[int]:
-        """Returns which of the check's variables it has changed."""
+    def _program(self, mark: Marker) -> tuple[list[int], bool]:
+        """Returns which of the check's variables it has changed, and whether threads have work left."""
         random.setstate(self._random)  # a fork seeds it anew
         self._memory.clear_caches()
         if self.setup:
@@ -83,7 +84,7 @@ class Trial:
         changed = self._memory.changed(self._memory.first)
         self._crashed(self.action, mark, *[partial(_acknowledge, mark)] * requires(self.action, 0, "acknowledge"))
         mark(RETURNED)
-        return changed + self._memory.changed(self._memory.first)
+        return changed + self._memory.changed(self._memory.first), has_busy_threads()
 
     def _recovery(self, recover: Function, mark: Marker) -> None:
         self._memory.clear_caches()
@@ -112,7 +113,10 @@ class Trial:
     def run(self) -> str:
         """Returns the summary."""
         __tracebackhide__ = True
-        changed, end = self._record(self._program, self.before, Owed(), "setup or the action")
+        if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
+            raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE}")
+        (changed, is_busy), end = self._record(self._program, self.before, Owed(), "setup or the action")
+        self._gaps.update(["what threads do after the action returns (join them in it)"] * is_busy)
         if not end.has_changed:
             raise refusal(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         self._real.append(read_tree(self.forks.folder))
@@ -135,7 +139,12 @@ class Trial:
         if not self._has_looked and not self._failures:
             self._doubt(f"the check never looked at a file in {self.forks.folder}. Let it read from the disk")
         written = {name for name, entry in tree.items() if entry.inode in end.written}
-        return self._report(tried, is_unread=bool(written) and not written & self._opened)
+        is_unread = bool(written) and not written & self._opened
+        if is_unread and self._memory.can_cache and not self._failures:
+            self._doubt(
+                f"the check did not open {min(written)!r}, so a cache may have answered. Make new objects in it"
+            )
+        return self._report(tried, is_unread=is_unread)
 
     def _traced(self, function: Callable[[Marker], object], tree: Tree, kind: type[W], who: str) -> tuple[Any, W]:
         def mark(text: str) -> None:

@@ -205,13 +205,13 @@ class CheckWatcher(Watcher):
             with suppress(BadTrace):
                 if call.result >= 0:
                     self.take(begins, call)
-                if begins and any(word in call.name for word in ("open", "stat", "access", "readlink")):
+                if begins and any(word in call.name for word in ("open", "stat", "access", "readlink", "rename")):
                     self._look(call)
 
     def _look(self, call: Call) -> None:
         self._process = self._processes.get(call.thread, self._first)
         if any(call.strings()[:1]):
-            path, opens = self._path(call), call.name.startswith("open")
+            path, opens = self._path(call), call.name.startswith(("open", "rename"))  # read under its new name
             self.has_looked |= self._is_inside(path) or (opens and path == self._root)
             if opens:
                 self.opened.add(path.removeprefix(f"{self._root}/"))

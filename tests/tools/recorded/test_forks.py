@@ -314,3 +314,47 @@ def test_a_hang_names_the_threads_that_a_fork_lacks(sweep):
         pool.submit(int).result()
         with pytest.raises(RuntimeError, match=r"timeout_s=0\.3.*of_the_test"):
             sweep(*usual(lambda text: pool.submit(good, text).result()), timeout_s=0.3)
+
+
+class Cached:
+    text = None
+
+    def get(self, path):
+        if path.exists() and self.text is None:
+            self.text = self.fetch(path)
+        return self.text
+
+    def fetch(self, path):
+        return path.read_text()
+
+
+def test_a_cache_that_answers_after_a_stat_is_refused(sweep, folder):
+    put(path := folder / "f", OLD)
+    (cache := Cached()).get(path)
+    with refused("a cache"):
+        sweep(None, lambda: bad(NEW), lambda: cache.get(path) in (OLD, NEW), runs=2)
+    assert "opened no" not in sweep(None, lambda: good(NEW), lambda: Cached().get(path.rename("g")) == NEW, runs=1)
+
+
+def test_an_exception_in_a_thread_is_a_failure(sweep):
+    def in_thread(function, *args):
+        (thread := threading.Thread(target=function, args=args)).start()
+        thread.join()
+
+    setup, action, check = usual(bad)
+    with found():
+        sweep(setup, action, lambda returned: in_thread(check, returned), runs=3)
+    with pytest.raises(FileNotFoundError):
+        sweep(None, lambda: (in_thread(sys.exit), in_thread(read), action()), check)
+
+
+def test_a_thread_that_has_work_left_is_not_tried(sweep):
+    summary = sweep(None, lambda: (Path("f").touch(), threading.Timer(300, bad, [NEW]).start()), Path("f").touch)
+    assert summary.startswith("4 disk states; not tried: what threads do after")
+    for save in (on_trio, on_asyncio):  # their workers are idle
+        assert "not tried" not in sweep(*usual(save), runs=1)
+
+
+def test_swapped_arguments_of_the_check_are_an_error(sweep):
+    with pytest.raises(TypeError, match="wrong order"):
+        sweep(None, lambda acknowledge: (acknowledge(1), bad(NEW)), lambda acked, returned: bool(read()), runs=1)

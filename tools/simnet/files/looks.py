@@ -6,11 +6,18 @@ import dis
 import sys
 from collections import Counter
 from dataclasses import dataclass, field
+from types import CodeType
 
 from shardkv.tools.simnet.base.own_code import Line, calling_line
 
 READS = frozenset({"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"})
 STORES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
+
+
+def can_cache(*codes: CodeType) -> bool:
+    """Whether this code can read a file and store something. A check of existence cannot."""
+    reads = any(READS.intersection(code.co_names) for code in codes)
+    return reads and any(step.opname in STORES for code in codes for step in dis.get_instructions(code))
 
 
 @dataclass
@@ -35,9 +42,8 @@ class Looks:
         return {path for path, _ in self.asked} - self.opened
 
     def cache(self) -> str:
-        """Names a function with a `stat` that can also read a file and store something. A check of existence cannot."""
+        """Names a function with a `stat` that may be a cache."""
         for path, line in self.asked:
-            steps = dis.get_instructions(line.code) if line and READS.intersection(line.code.co_names) else ()
-            if any(step.opname in STORES for step in steps):
+            if line and can_cache(line.code):
                 return f"the check never opened {path!r}, and {line} seems to answer from a cache"
         return ""
