@@ -244,6 +244,24 @@ def test_an_empty_peer_joins_only_after_it_was_added() -> None:
     play(a_fourth_is_started)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("taken", [False, True])
+def test_a_peer_that_was_added_at_another_address_joins_unless_that_is_taken(taken: bool) -> None:
+    """Behind NAT, a peer does not reach the address at which its operator does."""
+
+    async def story(cluster: SimCluster) -> None:
+        world, group, desk, told = cluster._world, cluster.group(1), cluster._client_host(), []
+        desk.role, asked = Role.ADMIN, group._addresses[0] if taken else world.net._address("outside")
+        await change_members(world.net.rpc(desk), 1, group._addresses, Method.PEER_ADD, [3, 77, asked, 0], 10)
+        group.names[3], group._incarnations[3], host = "server-1-3", 1, world._host("server-1-3")
+        with trio.move_on_after(8) as waiting:
+            await host.machine.run(empty_peer.wait_for_disk, group._settings(3, host, group._machine()), told.append)
+        assert waiting.cancelled_caught == taken
+        assert f"{'another process answers' if taken else 'not reach itself'} at {asked}" in told[-1]["text"]
+
+    play(story)
+
+
 async def only_one_has_the_write(cluster: SimCluster) -> None:
     """The write is on the leader, which is down, and was on the lost disk. The third peer must get no majority."""
     group = cluster.group(1)

@@ -72,6 +72,10 @@ class _Heals(_Wait):
     """Its group has not agreed yet."""
 
 
+class _Unreached(_Wait):
+    """Nobody answers at an address of the peer."""
+
+
 async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], stop: trio.Event) -> bool:
     """Give an empty peer its disk as soon as it may have one. False if `stop` was set before. Raises `CannotListen`,
     `OSError` and `StoreError`."""
@@ -145,7 +149,8 @@ async def _require_own_address(
     try:
         reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
     except CallFailed as failed:
-        raise _Wait(f"it does not reach itself at {place}" + f" ({failed})" * isinstance(failed, TurnedAway)) from None
+        why = f" ({failed})" * isinstance(failed, TurnedAway)
+        raise _Unreached(f"it does not reach itself at {place}{why}") from None
     if (empty := empty_peer_in(reply)) is None or empty.nonce != waiting.nonce:
         raise _Wait(f"another process answers at {place}: give each peer its own --peer")
 
@@ -222,7 +227,10 @@ async def _join(
         raise _Wait(f"it is not a member of its group yet: {first}run `{add}`")
     _require_usable(settings, incarnation)
     if address not in (asked := members.awaited.get(peer, address), group.addresses.get(peer)):
-        await _require_own_address(rpc, settings, waiting, asked, "`shardkv peer add`")
+        try:
+            await _require_own_address(rpc, settings, waiting, asked, "`shardkv peer add`")
+        except _Unreached as why:  # behind NAT, that address may be its own all the same
+            waiting.because(f"{why}. It joins at {address}: start no other machine with this name")
     learner = replace(settings, incarnations={**settings.incarnations, peer: incarnation})
     others = [at for other, at in group.addresses.items() if other != peer]
     try:
