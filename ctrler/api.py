@@ -209,7 +209,7 @@ class RecoveryRequest(NamedTuple):
 
     def same(self, other: RecoveryRequest) -> bool:
         """Whether both ask for the same. Ids and names do not count."""
-        ours, theirs = ((one.lost, one.targets, dict(one.sources).keys(), one.empty) for one in (self, other))
+        ours, theirs = ((one.lost, one.targets, list(dict(one.sources)), one.empty) for one in (self, other))
         return ours == theirs
 
     def __str__(self) -> str:

@@ -58,15 +58,19 @@ class OtherRecovery(Refused):
 
 
 async def recorded(controller: Controller) -> list[RecordedRecovery]:
-    """The stored requests that were not cancelled. The caller must have read the store just before."""
+    """The stored requests that were not cancelled, nor overtaken by a command of an earlier release, which stores none. The
+    caller must have read the store just before."""
     if not (requests := controller.repairs().asked):
         return []
     state, found = await controller.read_state(), []  # first: if a change ends now, its outcome is found
     for asked in requests:
         num = state.running.config.num if state.running and state.running.request == asked.id else 0
         outcome = await controller.outcome_of(asked.id)
-        if outcome is None or not outcome.cancelled:
-            found.append(RecordedRecovery(asked, outcome.num if outcome else num, state.members.isdisjoint(asked.lost)))
+        done = state.members.isdisjoint(asked.lost)
+        made = {one.num for one in controller.repairs().made if one.kind == RECOVERY and {*one.lost} & {*asked.lost}}
+        overtaken = not num and made and (done or (state.running and state.running.config.num in made))
+        if not (outcome.cancelled if outcome else overtaken):
+            found.append(RecordedRecovery(asked, outcome.num if outcome else num, done))
     return found
 
 

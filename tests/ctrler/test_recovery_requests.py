@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from dataclasses import replace
+
 import pytest
 import trio
 
 from shardkv.ctrler import api
+from shardkv.ctrler.cleanup import Cleaner
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.recovery import OtherRecovery
 from shardkv.errors import Refused
 from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.cluster.remote.unfinished import BegunRecovery, Situation, unfinished
+from shardkv.tools.recovery.copies import ShardCopy
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
 from tests.support.recovery import IN, KEYS, disk_of, recover, with_keys
@@ -137,6 +142,91 @@ def test_a_group_that_comes_back_during_the_question_is_not_given_up():
         with pytest.raises(Refused, match="group 2 answers"):
             await recovery.carry_out(plan, {})
         assert await values(cluster) == NEW
+
+    with_keys(body)
+
+
+def test_silent_controllers_do_not_count_as_a_silent_group():
+    async def body(cluster, stack):
+        async def come_back():
+            await trio.sleep(1)
+            cluster.store.start()
+
+        recovery, plan = await planned(cluster, (await two_copies(cluster, stack))[0])
+        await cluster.start_group(2).wait_leader()
+        cluster.store.crash()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(come_back)
+            with pytest.raises(Refused, match="group 2 answers"):
+                await recovery.carry_out(plan, {})
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("stage", ["posted", "done"])
+def test_a_request_does_not_count_if_a_command_without_a_record_was_faster(stage, monkeypatch):
+    async def body(cluster, stack):
+        async def overtake():
+            with monkeypatch.context() as patch:
+                patch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+                await stop_at(stage, cluster, old)
+
+        old, new = await two_copies(cluster, stack)
+        late, plan = await planned(cluster, new)
+        with pytest.raises(Refused, match="came first"):
+            await late.carry_out(plan, {}, overtake)
+        assert not api.recoveries_in(await cluster.controller_client().status())
+        await recover(cluster, [2], [old])
+        assert await values(cluster) == OLD
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("foreign", [False, True])
+def test_the_order_of_the_copies_counts_only_if_it_decides_which_one_is_taken(foreign):
+    async def body(cluster, stack):
+        old, new = await two_copies(cluster, stack)
+        if foreign:
+            old, new = (replace(one, gid=0, shards=dict.fromkeys(one.shards, ShardCopy(-1))) for one in (old, new))
+        await recover(cluster, [2], [old, new])
+        assert await values(cluster) == (OLD if foreign else NEW)
+        with pytest.raises(OtherRecovery) if foreign else nullcontext():
+            assert await recover(cluster, [2], [new, old]) is None
+
+    with_keys(body)
+
+
+def test_without_records_each_group_is_judged_by_its_own_last_recovery(monkeypatch):
+    monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+
+    async def body(cluster, stack):
+        old, new = await two_copies(cluster, stack)
+        cluster.start_group(3)
+        await recover(cluster, [2], [old], new=[3])
+        cluster.group(1).crash()
+        await recover(cluster, [1], [first := disk_of(cluster, stack, 1)])
+        assert await recover(cluster, [1, 2], [first, old]) is None
+        with pytest.raises(Refused, match="came first"):
+            await recover(cluster, [1, 2], [first, new])
+
+    with_keys(body)
+
+
+def test_without_records_a_survivor_is_not_taken_for_the_frozen_copy_of_a_member(monkeypatch):
+    monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
+
+    async def body(cluster, stack):
+        monkeypatch.setattr(Cleaner, "clean", lambda *args, **options: trio.sleep(0))
+        control, stale = cluster.controller_client(), disk_of(cluster, stack, 2)
+        for shard, gid in (3, 1), (1, 1), (1, 2):
+            await control.move(shard, gid)
+            await cluster.client().put_many({IN[1]: b"at %d" % gid})
+        cluster.group(2).crash()
+        await recover(cluster, [2], [stale])
+        assert (await values(cluster))[0] == b"at 1"
+        assert await recover(cluster, [2], [], empty=True) is None
+        with pytest.raises(Refused, match=r"came first.*shard 1 from group 1"):
+            await recover(cluster, [2], [disk_of(cluster, stack, 2)])
 
     with_keys(body)
 

@@ -60,6 +60,12 @@ def named_in(text: str) -> list[int]:
     return [int(shard) for one in _PART.finditer(text) for shard in one["shards"].split(", ")]
 
 
+def held_in(text: str) -> list[int]:
+    """The named shards that came from a living group."""
+    parts = re.findall(r"shards? ([\d, ]+?)(?: and \d+ more)? from group ", text)
+    return [int(shard) for one in parts for shard in one.split(", ")]
+
+
 def source_of(text: str, shard: int) -> Taken | None:
     """None if the shard was not recovered, or came from a living group."""
     found = next((one for one in _PART.finditer(text) if str(shard) in one["shards"].split(", ")), None)

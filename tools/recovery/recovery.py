@@ -35,7 +35,7 @@ from shardkv.raftlog import features
 from shardkv.replies import Holdings
 from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, number_for
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
-from shardkv.tools.common.recovery_text import NO_COPY, named_in, part, source_of
+from shardkv.tools.common.recovery_text import NO_COPY, held_in, named_in, part, source_of
 from shardkv.tools.recovery.copies import ShardCopy, Source, number_in
 
 DEADLINE_S = 60.0
@@ -132,12 +132,16 @@ class Recovery:
         self._client = client
         self._lost = sorted(set(lost))
         self._sources = sources
-        named = tuple((source.digest, source.name) for source in sources)
+        # Of the backups of other clusters the first is taken, so only their order is part of the request.
+        in_order = sorted(sources, key=lambda one: b"" if ShardCopy(-1) in one.shards.values() else one.digest)
+        named = tuple((source.digest, source.name) for source in in_order)
         self._asked = RecoveryRequest(b"", tuple(self._lost), tuple(sorted(targets)), named, empty)
         """It has an id once it is sent to be stored."""
         self._recorded: RecordedRecovery | None = None
         self._since = 0
         """The first change that the first plan has not seen the end of."""
+        self._held: Collection[int] = ()
+        """The shards of which this run has seen the last copy at a member, before the change was posted."""
         self.stage = ""
         """What holds if it stops now, for people. Empty while it has changed nothing."""
         self._silence_s = silence_s
@@ -181,6 +185,7 @@ class Recovery:
             self._follow_moves(plan, current, following, members)
         shards = {shard for gid in lost for shard in current.shards_of(gid)} | {shard for shard, _ in plan.arrived}
         self._choose(plan, sorted(shards), members)
+        self._held = self._held if plan.posted else plan.held
         if lost & repairs.left_out:  # the controllers that knew these groups' numbers are gone, as after a restore
             seen = [record.num for found in members.values() for record in found.shards.values()]
             # One margin less than a restore skips, so that a later restore is above this recovery.
@@ -195,21 +200,24 @@ class Recovery:
             targets = self._asked.targets or (one.asked.targets if one.num else ())  # a posted change has them
             if not one.asked.same(self._asked._replace(targets=targets)):
                 raise OtherRecovery(one.asked, done=one.done)
+        repairs = [one for one in made if one.kind == RECOVERY and lost & set(one.lost)]
+        last = {gid: one for one in repairs for gid in lost & set(one.lost)}
+        for repair in repairs:
+            matters = repair.num >= self._since or (done and repair in last.values())
+            if matters and not (found and found[0].num == repair.num) and not self._has_sources_of(repair.text):
+                advice = ". If it is unfinished, run that one again, or first `shardkv ctrl cancel`" * (not done)
+                raise Refused(f"another request came first. Change {repair.num} is the {repair.text}{advice}")
         ids = [one.asked.id for one in found]
         if (self._asked.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):
             raise Refused(f"this recovery was cancelled: {listed('group', lost)} must be recovered again")
         self._recorded = found[0] if found else None
-        repairs = [one for one in made if one.kind == RECOVERY and lost & set(one.lost)]
-        for repair in repairs:
-            matters = repair.num >= self._since or (done and repair is repairs[-1])
-            if matters and not (found and found[0].num == repair.num) and not self._has_sources_of(repair.text):
-                advice = ". If it is unfinished, run that one again, or first `shardkv ctrl cancel`" * (not done)
-                raise Refused(f"another request came first. Change {repair.num} is the {repair.text}{advice}")
 
     def _has_sources_of(self, text: str) -> bool:
         """Whether this request would take each shard that a `Repair` names from the same copy."""
         if len(text) >= api.TEXT_MAX:  # its last part may be cut off
             text = text.rpartition(";")[0]
+        if any(self._best(n).gid for n in held_in(text) if n not in self._held):
+            return False  # the survivor's copy may be later than the member's was
         return all(source_of(text, n) == source_of(part([n], self._best(n).name), n) for n in named_in(text))
 
     def _follow_moves(
@@ -294,11 +302,11 @@ class Recovery:
 
     async def _retire(self, agreed: Plan, last_check: Callable[[], Awaitable[None]]) -> None:
         """The first step that cannot be undone. The question and the reading of the keys may have taken hours."""
-        await with_each(self._lost, self._require_silent)
         level = await api.cluster_level(self._client)
         if (plan := await self.plan()) is None or plan.posted:
             return
         plan.require_within(agreed)
+        await with_each(self._lost, self._require_silent)  # after the plan, which has waited for the controllers
         await last_check()
         if level >= features.RECORDED_REQUESTS:
             self._asked = self._asked._replace(id=self._request_id())
