@@ -57,8 +57,8 @@ class FrameReader:
         self._offset = 0
         found = stream.read(len(magic))
         if found != magic:
-            empty = "" if found else ": it is empty"
-            raise BadFile(f"{name} is not {what} of shardkv{empty}")  # its bytes may be those of a token
+            why = {b"": ": it is empty", b"\x1f\x8b": ": it is compressed, so run `gunzip` first"}.get(found[:2], "")
+            raise BadFile(f"{name} is not {what} of shardkv{why}")  # its bytes may be those of a token
         self._pass(found)
 
     def _pass(self, data: bytes) -> None:

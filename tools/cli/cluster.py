@@ -404,6 +404,8 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
         if given:
             fail("--address: `shardkv up` runs this cluster, and chooses the ports itself", USAGE)
         await cluster.add_group(gid, replicas)
+        if _given("replicas") and (size := len(cluster.addresses(gid))) != replicas:
+            warn(f"--replicas {replicas} is ignored: group {gid} exists already, and has {size}")
         return True
 
     joined = _do(folder, work)

@@ -64,7 +64,9 @@ def one_line_errors() -> Iterator[None]:
             raise leaf from leaf.__cause__
         if (code := _exit_code(leaf)) is None:
             raise
-        raise Failure(f"{'it may have happened or not: ' if code == MAYBE else ''}{_words(leaf)}", code) from error
+        raise Failure(
+            f"{'it may have happened or not: ' if type(leaf) is Maybe else ''}{_words(leaf)}", code
+        ) from error
 
 
 def _exit_code(error: BaseException) -> int | None:

@@ -17,7 +17,7 @@ from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.remote.changes import Goal, joined, left, reach
+from shardkv.tools.cluster.remote.changes import Dropped, Goal, joined, left, reach
 from shardkv.tools.recovery.copies import Source
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.sim.cluster import SimCluster
@@ -176,11 +176,11 @@ class TwoOperators:
         for said in rng.choices(list(goals), k=10):
             await trio.sleep(rng.uniform(0, 0.2))
             goal, before = goals[said], await control.routing(deadline_s=None)
-            with trio.move_on_after(rng.choice((0.05, 0.3, 2.0))), suppress(Maybe, Refused):
+            with trio.move_on_after(rng.choice((0.05, 0.3, 2.0))), suppress(Maybe, Refused, Unavailable):
                 try:
                     await reach(goal._replace(ask=partial(ask, goal)), rng.choice((0.3, 10.0)))
-                except Unavailable as error:
-                    self._dropped += requests[-1:] * isinstance(error.__cause__, Maybe)
+                except Dropped:
+                    self._dropped.append(requests[-1])
                     continue
                 last = (await control.query(deadline_s=None)).num
                 self._successes.append((said, goal, (before.next or before.current).num, last))

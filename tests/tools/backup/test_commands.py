@@ -1,5 +1,6 @@
 """`shardkv backup`, `restore` and `inspect verify` with folders, and the floor of versions."""
 
+import gzip
 import json
 import resource
 import subprocess
@@ -58,6 +59,11 @@ def test_a_folder_comes_back_twice_and_gives_out_no_version_again(file, tmp_path
 
 def test_verify_says_that_a_file_is_missing(tmp_path):
     assert "monday.backup does not exist" in do("inspect", "verify", tmp_path / "monday.backup", code=3)
+
+
+def test_restore_says_that_a_file_is_compressed(tmp_path):
+    (tmp_path / "b").write_bytes(gzip.compress(b"keys"))
+    assert "gunzip" in do("restore", tmp_path / "b", "--folder", tmp_path / "new", code=2)
 
 
 def test_verify_says_that_a_file_is_empty(tmp_path):

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import pytest
 import trio
 
+import shardkv
 from shardkv.client.group_caller import GroupCaller
 from shardkv.tools.cli.interruptions import WHAT_GOES_ON
 from shardkv.tools.cluster.errors import ClusterError
@@ -33,6 +34,8 @@ pytestmark = [
 
 SMALL = "--ctrl-peers 1 --groups 1 --replicas 1 --shards 2"
 STEPS = ((os, "fsync"), (GroupCaller, "replied"), (PeerProcess, "start"), (PeerProcess, "signal"))
+ANSWERS = ((json, "loads"),)
+"""The steps of `inspect`, which leaves the work to another process."""
 
 
 def do(line):
@@ -55,13 +58,33 @@ def has_the_key(folder="new"):
     return do(f"get k --dir {folder}") == "v"
 
 
+def changes():
+    return json.loads(do("ctrl status --json"))
+
+
+def join_a_dead_group():
+    for line in (ADD, "ctrl leave 2", "peer kill server-2-0"):
+        do(line)
+    until(lambda: "continues" in call("ctrl", "join", "2", "--deadline", "0.3").stderr)
+
+
+def leave_a_shard_behind():
+    join_a_dead_group()
+    do("ctrl cancel --accept-loss")
+    until(lambda: changes()["left"])
+
+
+def is_a_copy(folder="new"):
+    return do(f"inspect verify {folder}") and do(f"inspect scan {folder}") == do("inspect scan notes")
+
+
 class Case(NamedTuple):
     """After the lines in `before`, which may fail, `effect` does not hold. If the first run has done it all, the rerun may be
     refused with the words in `done`. Where a try is costly, only every `stride`th step is tried."""
 
     arguments: str
     effect: Callable[[], object]
-    before: tuple[str, ...] = ()
+    before: tuple[str | Callable[[], None], ...] = ()
     done: str | None = None
     stride: int = 1
 
@@ -79,12 +102,28 @@ CASES = {
     "restore": Case("first.backup --dir new", has_the_key, done="has a cluster already", stride=9),
     "init": Case(f"--out new {' '.join(INIT)}", lambda: len([*Path("new").glob("*.toml")]) == 5, done="made once"),
     "up": Case(UP.removeprefix("up "), lambda: do("put k v --dir new"), stride=9),
+    "up --from": Case(
+        f"notes {UP.removeprefix('up ')}", lambda: do(UP) and has_the_key(), done="a cluster already", stride=9
+    ),
+    "inspect export": Case(
+        "notes new", lambda: Path("new").stat().st_size == Path("notes.skv").stat().st_size, done="exists"
+    ),
+    "inspect import": Case("notes.skv new", is_a_copy, done="exists"),
+    "inspect copy": Case("notes new", is_a_copy, done="exists"),
+    "inspect repair": Case(
+        "new/server-1-0 new/copy",
+        lambda: "k" in do("inspect scan new/copy").split(),
+        (UP, "put k v --dir new", "down --dir new"),
+        "exists",
+    ),
     "down": Case("--dir new", lambda: not running(folder="new"), (UP,)),
     "group add": Case("2 --replicas 1", lambda: 2 in owners() and running(2), ("group remove 2",), stride=2),
     "group remove": Case("2", lambda: 2 not in owners() and not running(2), (ADD,), stride=2),
     "ctrl join": Case("2", lambda: 2 in owners(), (ADD, "ctrl leave 2"), "member already"),
     "ctrl leave": Case("2", lambda: 2 not in owners(), (ADD,), "not a member"),
     "ctrl move": Case("0 2", lambda: owners()[0] == 2, (ADD, "ctrl move 0 1")),
+    "ctrl cancel": Case("--accept-loss", lambda: 2 not in owners(), (join_a_dead_group,), "no change runs", stride=2),
+    "ctrl forget": Case("2", lambda: not changes()["left"], (leave_a_shard_behind,)),
     "peer stop": Case("server-1-0 --dir new", lambda: not running(1, "new"), (UP,), "does not run"),
     "peer start": Case(
         "server-1-0 --dir new", lambda: do("put k v --dir new"), (UP, "peer kill server-1-0 --dir new"), "runs already"
@@ -127,7 +166,9 @@ def cluster(place, monkeypatch):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with chdir(place):
         if not Path("rows.csv").exists():
-            for line in (f"up --detach {SMALL}", "put k v", "backup first.backup"):
+            with shardkv.open_sync("notes") as notes:
+                notes.put("k", b"v")
+            for line in (f"up --detach {SMALL}", "put k v", "backup first.backup", "inspect export notes notes.skv"):
                 do(line)
             Path("rows.csv").write_text("key,value\np,2\n")
         yield
@@ -137,7 +178,7 @@ def cluster(place, monkeypatch):
 
 
 @contextmanager
-def ctrl_c_after(step):
+def ctrl_c_after(step, kinds):
     steps = count(1)
 
     def counted(real):
@@ -150,7 +191,7 @@ def ctrl_c_after(step):
         return wrapper
 
     with pytest.MonkeyPatch.context() as patch:
-        for owner, name in STEPS:
+        for owner, name in kinds:
             patch.setattr(owner, name, counted(getattr(owner, name)))
         yield
 
@@ -162,8 +203,8 @@ def test_an_interrupted_command_says_what_goes_on_and_a_rerun_finishes_it(name):
     for step in range(1, 300, case.stride):
         remove(Path("new"))
         for line in case.before:
-            call(*line.split(), catch_exceptions=False)
-        with ctrl_c_after(step):
+            line() if callable(line) else call(*line.split(), catch_exceptions=False)
+        with ctrl_c_after(step, ANSWERS if words[0] == "inspect" else STEPS):
             first = call(*words, catch_exceptions=False)
         if first.exit_code:
             assert first.stderr.count("shardkv: interrupted; ") == 1, (step, first.output)
@@ -185,7 +226,7 @@ def test_waiting_commands_name_the_fate_of_their_changes_and_let_a_peer_start():
     def begin(line, holds):
         words = [sys.executable, "-m", "shardkv", *line.split()]
         started.append(subprocess.Popen(words, stderr=subprocess.PIPE, text=True, env=child_environment()))
-        until(lambda: holds(json.loads(do("ctrl status --json"))))
+        until(lambda: holds(changes()))
         return started[-1]
 
     for line in (ADD, "ctrl move 0 2", "peer kill server-2-0"):
@@ -195,6 +236,8 @@ def test_waiting_commands_name_the_fate_of_their_changes_and_let_a_peer_start():
         queued = begin("ctrl move 1 1", lambda status: status["waiting"])
         queued.send_signal(signal.SIGINT)
         assert "was dropped" in queued.communicate(timeout=60)[1] and queued.returncode == 130
+        late = call("ctrl", "move", "1", "1", "--deadline", "1")
+        assert "was dropped" in late.stderr and late.exit_code == 4
         do("peer start server-2-0")
         assert removal.wait(60) == 0 and owners() == [1, 1] and not running(2)
     finally:
@@ -220,6 +263,10 @@ def test_a_removal_stops_no_peers_for_which_a_join_is_on_its_way(monkeypatch):
     monkeypatch.setattr(LocalCluster, "wait_leaders", remove_first)
     do(ADD)
     assert 2 in owners() and running(2)
+
+
+def test_a_second_add_says_that_the_group_has_another_size():
+    assert "--replicas 3 is ignored" in call("group", "add", "1", "--replicas", "3").stderr
 
 
 def test_up_advises_no_replacement_without_a_majority():

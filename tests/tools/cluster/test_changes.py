@@ -10,7 +10,7 @@ import trio
 
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.service import WANTED_S
-from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.errors import Maybe, Refused
 from shardkv.tools.cluster.remote.changes import carry_out, joined, left, moved, reach
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
@@ -74,8 +74,10 @@ async def test_a_removal_that_the_next_change_undoes_is_no_success(cluster, clie
 
 @while_group_2_leaves
 async def test_a_dropped_change_does_not_wait_and_never_begins(cluster, client) -> None:
-    with pytest.raises(Unavailable, match="was dropped"):
+    with pytest.raises(Maybe, match="was dropped") as late:
         await reach(joined(client, 2, cluster._servers(2)), 1)
+    request = bytes.fromhex(str(late.value).split("ctrl request ")[1][:32])
+    assert (await client.request_state(request))[0] == "cancelled"
     assert (await client.status())["waiting"] == []
     await together(cluster, partial(trio.sleep, 10))
     assert (await client.query()).num == 2

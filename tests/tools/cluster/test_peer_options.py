@@ -110,6 +110,8 @@ def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None
         ({"lease_reads": "1", "election_timeout_ms": "900"}, "--lease-reads (or SHARDKV_LEASE_READS): cannot be used"),
         ({"secret_file": OLD.text}, "looks like a token"),
         ({"secret_file": "missing"}, "there is no such file"),
+        ({"secret_file": "-"}, "standard input cannot be used"),
+        ({"admin_file": "-"}, "standard input cannot be used"),
     ],
 )
 def test_a_wrong_option_is_told_in_one_line(variables, given, told) -> None:

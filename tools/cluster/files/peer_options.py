@@ -143,6 +143,8 @@ def _first_incarnation(values: Mapping[str, Any], peer: int) -> int:
 
 def _tokens(path: Path, most: int) -> list[Token]:
     with reading(path):
+        if path.name == "-" and not path.exists():
+            raise ValueError("there is no such file, and standard input cannot be used here")
         lines = read_text(path, TOKEN_FILE_BYTES).split()
         if not 1 <= len(lines) <= most:
             raise ValueError(f"must have {'one token' if most == 1 else 'one or two secrets'}, not {len(lines)} words")

@@ -17,12 +17,16 @@ from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, ControllerClient, RequestState
 from shardkv.ctrler.refusals import cancelled_text, says_cancelled
-from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
+from shardkv.errors import KvError, Maybe, Refused, leaves
 from shardkv.shell import command
 
 POLL_S = 0.2
 LAST_CALLS_S = 3.0
 """How long the controllers get, after a deadline or Ctrl-C, to say what becomes of the change."""
+
+
+class Dropped(Maybe):
+    """The change will never begin. It is a `Maybe` because scripts rely on one exit code for a change that times out."""
 
 
 class Goal(NamedTuple):
@@ -77,7 +81,7 @@ async def require_reached(goal: Goal, deadline_s: float) -> None:
 async def carry_out(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
     """Ask for the change, or wait for the running one if it has this goal. Returns the number of its configuration.
 
-    Raises `Refused`. At the deadline it raises `Unavailable` if the change will never begin, and otherwise `Maybe`.
+    Raises `Refused`. At the deadline it raises `Dropped` if the change will never begin, and otherwise `Maybe`.
     """
     client, request = goal.client, goal.client.request_id()
     running = await _running_for(goal, deadline_s)
@@ -136,7 +140,7 @@ async def _give_up(client: ControllerClient, request: bytes) -> int | KvError:
             if request in status["waiting"] and status["next"] > status["current"]:
                 if num := await client.cancel(request):
                     return Maybe(f"change {num} had just begun, and was asked to stop: `{show}` shows how it ends")
-                return Unavailable("the change had not begun, and was dropped: `shardkv ctrl status` shows what runs")
+                return Dropped(f"the change had not begun, and was dropped, as `{show}` shows: a rerun asks again")
             await trio.sleep(POLL_S)  # it is its turn
             state, num, why = await client.request_state(request)
         if state is not RequestState.UNKNOWN:
