@@ -122,7 +122,7 @@ _WORDS = {
     "went back in time": "lacks entries that it had acknowledged: it went back in time",
     "fills again": "fills a peer again that went back in time",
     "forked": "sees that its group contradicts its own history: writes may be lost",
-    "recovered": "has the entries again that it had lost, and votes again",
+    "recovered": "has caught up with its leader, and may vote",
 }
 
 
