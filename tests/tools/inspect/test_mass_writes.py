@@ -38,6 +38,10 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
             await (kv.delete_many(some) if kind == "delete" else kv.put_many(dict.fromkeys(some, b"bad")))
             await trio.sleep(0.3)
             await kv.add("counter", 7)
+        if kind == "delete":  # neither a second run nor a refill destroys a value
+            await cluster.client().delete_many(KEYS)
+            await cluster.client().put_many(dict.fromkeys(KEYS[30:], b"new"), check=True)
+        await cluster.client().put_many(dict.fromkeys(KEYS[30:-1], b"worse"), check=True)
         for gid in (1, 2):
             await cluster.snapshot(gid)
         write_directories(cluster._raft_groups(), tmp_path)
@@ -52,6 +56,8 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
         code, out, said = run(*shlex.split(run("history", tmp_path, KEYS[-1])[1].splitlines()[-1])[2:-2])
         assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS, "good")
         assert code == 0 and "middle" not in said
+        files = [line.split()[-1] for line in run("history", tmp_path, KEYS[30])[1].splitlines() if "--at" in line]
+        assert files[-2:] == [f"before-{found['first_ms']}.jsonl", "before.jsonl"]
         inside = "scan", tmp_path, "--at", iso(found["last_ms"] - 100)
         assert f"The last time before it is {iso(found['first_ms'] - 1)}" in run(*inside)[2]
         assert "middle" not in run(*inside, "--prefix", "other")[2] + run(*inside[:3], iso(found["last_ms"]))[2]

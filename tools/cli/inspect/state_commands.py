@@ -342,27 +342,28 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     if unread := [*scope.aside, *scope.beside]:
         way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
         warn(f"not read: {', '.join(map(str, unread))}. {way}")
+    undos = [(one, _undo(one, directory, is_last=one is found.mass_writes[-1])) for one in found.mass_writes]
     if as_json:
         *rows, end = found.rows()
-        end["mass_writes"] = [asdict(one) | {"command": _undo(one, directory)} for one in found.mass_writes]
+        end["mass_writes"] = [asdict(one) | {"command": undo} for one, undo in undos]
         show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
     else:
         screen = Screen(whole=in_hex, fold=True)
         name = directory.absolute().name
         for lines in _history_lines(found, is_old_disk=name == INSIDE or name.endswith((REPLACED, REMOVED))):
             click.echo(screen.text(lines))
-        for one in found.mass_writes:
+        for one, undo in undos:
             click.echo(screen.text(f"-- the key was part of {one.text}"))
             click.echo(screen.text("-- this saves the keys as they were before it, for `shardkv load`:"))
-            click.echo(_undo(one, directory))  # not folded, so that it can be pasted
+            click.echo(undo)  # not folded, so that it can be pasted
     sys.exit(NEGATIVE if found.damaged else 0)
 
 
-def _undo(write: MassWrite, directory: Path) -> str:
+def _undo(write: MassWrite, directory: Path, *, is_last: bool) -> str:
     in_hex = not is_text(prefix := bytes.fromhex(write.prefix))
     shown = write.prefix if in_hex else prefix.decode()
     scan = command("shardkv inspect scan", directory, at=write.before, prefix=shown or None, hex=in_hex, json=True)
-    return f"{scan} > before.jsonl"
+    return f"{scan} > before.jsonl" if is_last else f"{scan} > before-{write.first_ms}.jsonl"
 
 
 def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:

@@ -6,6 +6,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from os.path import commonprefix
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +23,8 @@ BESIDE_MS = 1000
 """A batch of one key is sent as a single put. So those count if they are this close to the batches."""
 LOOKED_AT = 20
 """How many of a key's last deletes and batches are followed up."""
+NAMED = 3
+"""How many mass writes a history names."""
 
 Groups = Mapping[int, Sequence[Path]]
 """The directories of each shard group, the newest log first. A group without any makes the answer uncertain."""
@@ -69,23 +72,24 @@ class MassWrite:
 
 
 def mass_writes_of(groups: Groups, operations: Iterable[Row]) -> list[MassWrite]:
-    """Among the operations in a key's history: the last mass delete, and the last mass load if it is later."""
-    own = [(row["client"], row["time_ms"]) for row in operations if _may_be_part(row)][-LOOKED_AT:]
-    if not own:
-        return []
-    found = [
+    """Among the operations in a key's history: the last mass writes that may have destroyed a value, if any has.
+    The time before a repeated delete, or before a refill, has nothing to save."""
+    rows = [row for row in operations if row["fate"] != "no"]
+    versions = pairwise([None, *((row["outcome"] or {}).get("version_after") for row in rows)])
+    harmful = (row for row, (old, new) in zip(rows, versions, strict=True) if old is None or old not in (0, new))
+    parts = [*filter(_may_be_part, harmful)] or filter(_may_be_part, rows)
+    own = [(row["client"], row["time_ms"]) for row in parts][-LOOKED_AT:]
+    return [
         one
         for one in _find(groups, {client for client, _ in own})
         if any(client == one.client and one.first_ms <= time_ms <= one.last_ms for client, time_ms in own)
-    ]
-    deletes = [one for one in found if one.kind == "delete"][-1:]
-    return deletes + [one for one in found[-1:] if one not in deletes]
+    ][-NAMED:]
 
 
 def _may_be_part(row: Row) -> bool:
     deletes = (row["outcome"] or {}).get("version_after") == 0
     is_batch = row["command"] == "transact" and not row.get("checks") and (deletes or len(row["steps"]) > 1)
-    return bool(row.get("client")) and row["fate"] != "no" and (is_batch or row["command"] == "delete")
+    return bool(row.get("client")) and (is_batch or row["command"] == "delete")
 
 
 def mass_writes_at(groups: Groups, at_ms: int, keys: KeyRange) -> list[MassWrite]:
@@ -96,7 +100,7 @@ def mass_writes_at(groups: Groups, at_ms: int, keys: KeyRange) -> list[MassWrite
     clients = {f"{client:016x}" for client, _ in earlier & later}
     return [
         one
-        for one in (_find(groups, clients) if clients else ())
+        for one in _find(groups, clients)
         if one.first_ms <= at_ms < one.last_ms and (both := keys.within(bytes.fromhex(one.prefix))).has(both.start)
     ]
 
@@ -119,7 +123,7 @@ def _read(groups: Groups, clients: Collection[str], since_ms: int, until_ms: int
 
 
 def _find(groups: Groups, clients: Collection[str]) -> Iterator[MassWrite]:
-    batches, whole_ms = _read(groups, clients, 0, None)
+    batches, whole_ms = _read(groups if clients else {}, clients, 0, None)
     runs: list[list[Batch]] = []
     latest: dict[tuple[int, str], list[Batch]] = {}
     for one in batches:
