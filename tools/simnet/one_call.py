@@ -8,7 +8,7 @@ import shutil
 import sys
 import warnings
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -94,6 +94,8 @@ class _Test:
     has_looked: bool = False
     has_opened: bool = False
     cached: str = ""
+    cache: str = ""
+    """See `Looks.cache`."""
     touches: bool = False
     """Before the check, all files get a later time. Then a cache that compares times reads them again."""
     began_empty: bool = False
@@ -104,8 +106,8 @@ class _Test:
         """Why the check may pass whatever is on the disk."""
         if not self.has_looked:
             return "the check never looked at a file in its current folder"
-        if not self.has_opened and (cache := self.first_looks.cache()):
-            return cache
+        if not self.has_opened and self.cache:
+            return self.cache
         return self.cached and f"the check read {self.cached!r} in its first run, and less often in an equal later one"
 
     def _clear_caches(self) -> None:
@@ -121,7 +123,10 @@ class _Test:
             self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
             sweep.run(self.run)
         sweep.remarks += ["the folder began empty"] * self.began_empty
-        sweep.remarks += ["the check opened no file"] * bool(self.first_looks.unread() and not self.has_opened)
+        if self.first_looks.unread() and not self.has_opened:
+            sweep.remarks.append("the check opened no file")
+            for line in list(self.first_looks.loaders)[:1]:
+                sweep.gaps.add(f"the files' contents, for which {line} may have a cache (use `folder=`)")
         return sweep
 
     def _reads_newer_files(self) -> bool:
@@ -131,6 +136,8 @@ class _Test:
         except BaseException as error:  # tidy: a check of the times themselves fails here
             if not is_failure(error):
                 raise
+            if all(isinstance(result, bool | None) for result in self.first_looks.loaders.values()):
+                return False
         return len(probe.first_looks.opened) > len(self.first_looks.opened)
 
     def run(self, play: Play) -> Ending:
@@ -205,7 +212,9 @@ class _Test:
             self.first_looks = looks
         self._clear_caches()
         try:
-            if (result := await host.run(_call, self.check, *arguments)) is False:
+            with nullcontext() if play.cuts else looks.noting_loaders():
+                result = await host.run(_call, self.check, *arguments)
+            if result is False:
                 raise AssertionError("the check returned False")
         except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
             if not is_failure(error):
@@ -219,6 +228,7 @@ class _Test:
         if not isinstance(result, bool | None):
             raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
         self.has_looked |= bool(looks.counts)
+        self.cache = self.cache or looks.cache(host.folder)
         self.has_opened |= bool(looks.opened)
         del looks.counts[""]  # an import may look at the folder itself
         first_counts, has_lost = self.first_looks.counts, any(crash.result for crash in play.crashes)

@@ -65,9 +65,37 @@ def test_a_cache_that_compares_times_reads_the_disk() -> None:
     assert through(ByTime(), put).endswith("all 11 disk states")
 
 
-def test_a_cache_that_only_asks_whether_the_file_exists_is_refused() -> None:
-    with pytest.raises(NotSimulated, match=r"never opened 'note', and .*\(load\) seems to answer from a cache"):
-        through(ByExistence(), NOTE.write_text)
+class InTwoSteps(ByTime):
+    def load(self):
+        return NOTE.exists() and self.cached()
+
+    def cached(self):
+        return self.text or NOTE.read_text()
+
+
+@pytest.mark.parametrize(("cache", "loader"), [(ByExistence, "load"), (InTwoSteps, "cached")])
+def test_a_cache_that_only_asks_whether_the_file_exists_is_refused(cache, loader) -> None:
+    with pytest.raises(NotSimulated, match=rf"never opened 'note', and .*\({loader}\) answers from a cache"):
+        through(cache(), NOTE.write_text)
+
+
+@pytest.mark.parametrize(("name", "value"), [("st_size", 3), ("st_mtime", 7)])
+def test_a_check_that_could_read_but_need_not_passes_with_a_gap(name, value) -> None:
+    def check():
+        found = {}
+        found[name] = getattr(NOTE.stat(), name)
+        assert found == {name: value}, NOTE.read_text()
+
+    summary = sweep_of(os.sync, setup=lambda: put("old") or os.utime(NOTE, (7, 7)), check=check)
+    assert "program, 2 disk states; the check opened no file; not tried: the files' contents" in summary
+
+
+def test_the_expected_contents_may_come_from_another_folder(tmp_path) -> None:
+    def expected():
+        return (tmp_path / "expected").read_text()
+
+    (tmp_path / "expected").write_text("old")
+    assert ", all " in sweep_of(os.sync, check=lambda: NOTE.stat().st_size == len(expected()))
 
 
 @pytest.mark.parametrize("check", [NOTE.exists, lambda: NOTE.stat().st_size == 3, lambda: NOTE.stat().st_mtime == 7])
@@ -103,6 +131,8 @@ def test_sqlite_from_before_the_call_may_be_read_but_not_written(tmp_path) -> No
 
     with closing(sqlite3.connect(tmp_path / "db")) as db:
         assert "did not open itself" in sweep_of(partial(action, "SELECT replace('drop', 1, 2) -- update"))
+        db.row_factory = lambda *_: None
+        assert "did not open itself" in sweep_of(partial(action, "CREATE TEMP TABLE IF NOT EXISTS scratch (a)"))
         with pytest.raises(NotSimulated, match="db, which was opened before the call"):
             sweep_of(write := partial(action, "create table if not exists t (a)"))
         assert not db.execute("SELECT * FROM sqlite_master").fetchall()

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import dis
+import json
 import sys
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from types import CodeType
+from pathlib import Path
+from types import CodeType, FrameType
 
-from shardkv.tools.simnet.base.own_code import Line, calling_line
+from shardkv.tools.simnet.base.current import for_real
+from shardkv.tools.simnet.base.own_code import Line, is_tool
 
 READS = frozenset({"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"})
 STORES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
@@ -26,24 +31,50 @@ class Looks:
 
     counts: Counter[str] = field(default_factory=Counter)
     opened: set[str] = field(default_factory=set)
-    asked: dict[tuple[str, Line | None], None] = field(default_factory=dict)
-    """Each `stat` of a file that has contents."""
+    asked: set[str] = field(default_factory=set)
+    """The files with contents that had a `stat`."""
+    opens_elsewhere: bool = False
+    loaders: dict[Line, object] = field(default_factory=dict)
+    """The functions that can read a file, but returned before any was opened, with their results."""
 
     def add(self, path: str, *, opens: bool, has_contents: bool) -> None:
         """The check looks at this path."""
         self.counts[path] += 1
-        if opens:
-            self.opened.add(path)
-        elif has_contents:
-            self.asked[path, calling_line(sys._getframe(1))] = None
+        if opens or has_contents:
+            (self.opened if opens else self.asked).add(path)
 
     def unread(self) -> set[str]:
         """The files with a `stat` that were not opened."""
-        return {path for path, _ in self.asked} - self.opened
+        return self.asked - self.opened
 
-    def cache(self) -> str:
-        """Names a function with a `stat` that may be a cache."""
-        for path, line in self.asked:
-            if line and can_cache(line.code):
-                return f"the check never opened {path!r}, and {line} seems to answer from a cache"
+    @contextmanager
+    def noting_loaders(self) -> Iterator[None]:
+        """Fill `loaders`, unless a profiler is at work."""
+
+        def note(frame: FrameType, event: str, result: object) -> None:
+            if self.opened or self.opens_elsewhere:
+                sys.setprofile(None)
+            elif (
+                event == "return"
+                and READS.intersection(frame.f_code.co_names)
+                and not is_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename)
+            ):
+                self.loaders[Line(frame.f_code, frame.f_lineno)] = result
+
+        if sys.getprofile() is None:
+            sys.setprofile(note)
+        try:
+            yield
+        finally:
+            if sys.getprofile() is note:
+                sys.setprofile(None)
+
+    def cache(self, folder: Path) -> str:
+        """Names a loader that has returned the contents of a file which nobody opened."""
+        for line, result in self.loaders.items():
+            for path in sorted(self.unread()) if isinstance(result, bytes | str | dict | list) and result else ():
+                with for_real(), suppress(OSError, ValueError):
+                    data = (folder / path).read_bytes()
+                    if result == (data if isinstance(result, bytes) else data.decode()) or result == json.loads(data):
+                        return f"the check never opened {path!r}, and {line} answers from a cache"
         return ""

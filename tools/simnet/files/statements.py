@@ -23,6 +23,8 @@ from shardkv.tools.simnet.files.places import place_of
 MAY_COMMIT = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
 WRITES = re.compile(r"\b(INSERT|UPDATE|DELETE|CREATE|DROP|ALTER|REPLACE\s+INTO)\b", re.IGNORECASE)
 NO_KEYWORDS = re.compile(r"""(['"`]).*?\1|\[.*?\]|--[^\n]*|/\*.*?\*/|[:@$]\w+""", re.DOTALL)
+TEMP = 1
+"""SQLite's number for the database of temporary tables."""
 EXECUTES = ("execute", "executemany", "executescript")
 Method = Callable[..., Any]
 
@@ -148,7 +150,13 @@ def _note_connection(host: HostFiles, owner: Any, sql: object = "", *args: objec
     __tracebackhide__ = True
     connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
     if getattr(connection, "_simulated_host", None) is not host:
-        writes = isinstance(sql, str) and WRITES.search(NO_KEYWORDS.sub(" ", sql))
+        writes = isinstance(sql, str) and bool(WRITES.search(NO_KEYWORDS.sub(" ", sql)))
+        if writes:
+            with suppress(sqlite3.Error):  # of a script, the keywords are all that is known
+                steps = real_execute(sqlite3.Cursor(connection), f"EXPLAIN {sql}", *args).fetchall()
+                writes = any(
+                    step[1] in ("Transaction", b"Transaction") and step[2] != TEMP and step[3] for step in steps
+                )
         file = pragma(connection, "database_list")[0][2] if writes else ""
         _uses_foreign(host, "SQLite", file if place_of(host, file).folder is None else "")
 

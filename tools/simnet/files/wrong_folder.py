@@ -24,6 +24,8 @@ def looks_at(
     if (looks := play.relative_paths.looks) is not None and (place := place_of(host, path, folder_fd)).folder:
         file = place.folder.at(place.path)
         looks.add(place.path, opens=not (lists or asks), has_contents=isinstance(file, File) and file.size_bytes > 0)
+    elif looks is not None:
+        looks.opens_elsewhere |= not (lists or asks)
     if host.disk is not None or folder_fd is not None:
         return
     name = ""

@@ -135,9 +135,9 @@ class Sweep:
     """How the run without a cut has ended."""
     remarks: list[str] = field(default_factory=list)
     """For the summary."""
+    gaps: set[str] = field(default_factory=set)
     _stages: list[_Stage] = field(default_factory=list)
     _names: Sequence[str] = ()
-    _gaps: set[str] = field(default_factory=set)
     _runs: int = 0
     _states: int = 0
     _failed_points: int = 0
@@ -149,7 +149,7 @@ class Sweep:
         self.first = play(first := Play(self.hosts))
         if self.first != Ending():
             return
-        self._gaps |= first.gaps
+        self.gaps |= first.gaps
         self._names = list(dict.fromkeys(self.hosts or [point.host for point in first.found]))
         self.problem = _without_points(first)
         if self.problem:
@@ -197,11 +197,11 @@ class Sweep:
         """Take the result of a run, and choose the point's next one."""
         self._runs += 1
         if ending.is_uncaught_crash and not self.recovery and 0 < point.before.before_checks < point.number:
-            self._gaps.add("crashes in `host.run` after the test's last power cut (it does not catch `HostCrashed`)")
+            self.gaps.add("crashes in `host.run` after the test's last power cut (it does not catch `HostCrashed`)")
             point.next = None
             return
         self._states += not point.repeats and not ending.skipped
-        self._gaps |= this.gaps
+        self.gaps |= this.gaps
         point.tried.append(this.cuts[-1].loss)
         point.skipped |= ending.skipped
         point.loses_later |= this.loses_later
@@ -215,11 +215,11 @@ class Sweep:
 
     def _other_cuts(self, point: _Point, first: Play) -> Iterator[Cut]:
         if (states := first.states) is None:
-            self._gaps.add("the disk states of crashes that cannot be simulated")
+            self.gaps.add("the disk states of crashes that cannot be simulated")
             return
         yield from (Cut(point.number, name, (states.shape, state)) for name, state in states if name != "lost")
         if not states.exact:
-            self._gaps.add(TOO_MUCH)
+            self.gaps.add(TOO_MUCH)
         point.repeats = True
         for loss in LOSSES if point.loses_later else ():
             if loss not in point.tried and (loss == "kept" or len(point.tried) < len(LOSSES)):
@@ -244,7 +244,7 @@ class Sweep:
     def is_whole(self) -> bool:
         """Whether each state of each point was tried, and nothing was hidden from the sweep."""
         done = sum(point.next is None and not point.skipped for stage in self._stages for point in stage.chosen)
-        return not self._gaps and 0 < done == sum(stage.found for stage in self._stages)
+        return not self.gaps and 0 < done == sum(stage.found for stage in self._stages)
 
     def summary(self) -> str:
         """What was tried and what was not, in one line."""
@@ -261,7 +261,7 @@ class Sweep:
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
             parts.append(f"it skips itself at {skipped}")
         parts += ["stopped early"] if self._stopped and any(stage.waiting for stage in self._stages) else []
-        return "; ".join([*parts, *self.remarks, *(f"not tried: {gap}" for gap in sorted(self._gaps))])
+        return "; ".join([*parts, *self.remarks, *(f"not tried: {gap}" for gap in sorted(self.gaps))])
 
 
 def _some(count: int, thing: str) -> str:
