@@ -15,7 +15,7 @@ from shardkv.raftlog import leadership, member_rules
 from shardkv.raftlog.membership import LOOK_AGAIN_S
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import Addition, LogId, Member, PeerId, ReplacementRefused
+from shardkv.raftlog.types import GIVEN_UP, Addition, LogId, Member, PeerId, ReplacementRefused
 
 CHANGE_S = 5.0
 """How long a leader waits for each step."""
@@ -30,7 +30,11 @@ async def add_member(node: Node, new: Member, asked: Addition | None = None) -> 
     if leader is None:
         return NOT_LEADING
     at = node.change_members(lambda time_ms, now: member_rules.add_learner(state, leader, new, time_ms, now, asked))
-    return await _committed(node, leader, at)
+    added = state.membership.addition_of(new.id)
+    at = await _committed(node, leader, at)
+    if isinstance(at, LogId) and asked and asked.disk and added and added.disk == GIVEN_UP:
+        return await add_member(node, new, asked)
+    return at
 
 
 async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:

@@ -8,6 +8,8 @@ its own term are committed. So a majority of one membership and a majority of th
 * **One member, one disk** (from `features.RECORDED_REQUESTS` on). Each disk of a learner is admitted by an entry that
   raises its incarnation, which shuts out the earlier disks. The request names the incarnation that it replaces, so a late
   copy of an old request changes nothing. It also names the disk, so a repeat gets the same answer at any leader.
+  An earlier disk is first marked `GIVEN_UP`, which bars its promotion. Otherwise the next leader could promote it, while a
+  peer that holds the uncommitted admission rejects it, and a running majority could be unable to elect a leader.
 * **A number is used once.** `Membership.next_id` only grows. So a peer can tell a member that it has not heard of yet
   from one that was removed.
 * **A leader does not remove itself.** It hands over, and the next leader does it. A removed peer gets no more entries,
@@ -28,6 +30,7 @@ from dataclasses import replace
 from shardkv.raftlog import features, leadership
 from shardkv.raftlog.state import CoreState, Leader, Progress
 from shardkv.raftlog.types import (
+    GIVEN_UP,
     MAX_VOTERS,
     NEEDS_UPGRADE,
     TOO_FEW,
@@ -82,6 +85,8 @@ def add_learner(
     """Append a membership with this learner, or with a new disk of it if `asked` names one. Returns the position up to
     which its disk must recover. What an earlier disk has acknowledged is before that, and so makes nobody a voter.
 
+    If this only marks an earlier disk, call it again when that is committed.
+
     Without `asked`, or below the level that records it, each disk gets the same incarnation.
     """
     members = state.membership
@@ -127,8 +132,14 @@ def _with_disk(members: Membership, old: Member, asked: Addition) -> Membership 
         return members
     if members.learners != (old,):
         return f"peer {old.id} does not have incarnation {old.incarnation}: another disk was admitted"
-    additions = (*(one for one in members.additions if one.id != old.id), (recorded or asked)._replace(disk=asked.disk))
-    return replace(members, learners=(Member(old.id, old.incarnation + 1),), additions=additions)
+    is_free = recorded is not None and recorded.disk in (0, GIVEN_UP)
+    return _with_record(members, old, (recorded or asked)._replace(disk=asked.disk if is_free else GIVEN_UP))
+
+
+def _with_record(members: Membership, old: Member, record: Addition) -> Membership:
+    learner = old if record.disk == GIVEN_UP else Member(old.id, old.incarnation + 1)
+    additions = (*(one for one in members.additions if one.id != old.id), record)
+    return replace(members, learners=(learner,), additions=additions)
 
 
 def admitted(members: Membership, asked: Addition) -> int | None:
@@ -172,7 +183,9 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
     ready = _has_caught_up(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
     if ready and leadership.may_change_membership(state, leader):
         promoted = replace(members, voters=tuple(sorted((*members.voters, new))), learners=tuple(others))
-        if isinstance(_change(state, leader, promoted, 0, now), LogId):
+        if (added := members.addition_of(new.id)) and added.disk == GIVEN_UP:  # or it would stay a learner for ever
+            _change(state, leader, _with_record(members, new, added._replace(disk=0)), 0, now)
+        elif isinstance(_change(state, leader, promoted, 0, now), LogId):
             state.mark("learner promoted")
 
 

@@ -99,6 +99,10 @@ class Member(NamedTuple):
     incarnation: int
 
 
+GIVEN_UP = (1 << 63) - 1
+"""As `Addition.disk`: the learner's last disk is lost, and must not become a voter. No disk has this id."""
+
+
 class Addition(NamedTuple):
     """The request that has added a member. Peers do not dial `address`: the member may have moved since. `disk` is the
     random id of the last disk that was admitted while it was a learner, or 0."""

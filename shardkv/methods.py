@@ -30,6 +30,7 @@ from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.types import GIVEN_UP
 from shardkv.shard_copy import checked_copy_position
 
 ARGUMENT_BYTES = 1 << 10
@@ -131,7 +132,7 @@ def checked_address(value: Any) -> str:
 
 
 def _addition(args: list[Any]) -> list[Any]:
-    request = (checked_address, number(0, MAX_INT - 1, "a disk id")) if args[2:] else ()
+    request = (checked_address, number(0, GIVEN_UP - 1, "a disk id")) if args[2:] else ()
     return each(_PEER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
 
 

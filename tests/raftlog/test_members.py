@@ -12,7 +12,7 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, pack_membership, unpack_membership
 from shardkv.raftlog.member_changes import add_member, remove_member
-from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
+from shardkv.raftlog.member_rules import add_learner, is_stranger, needed_incarnation
 from shardkv.raftlog.storage import EMPTY
 from shardkv.raftlog.types import NEAR, Addition, LogId, Member, Membership
 from shardkv.tools.sim.checks import check_peers
@@ -87,6 +87,39 @@ def test_a_request_and_each_disk_are_recorded_whoever_leads():
         assert not leader.core.state.membership.additions
 
     simulate(body)
+
+
+@pytest.mark.parametrize("committed", [False, True])
+def test_an_interrupted_admission_makes_no_voter_that_a_peer_rejects(committed):
+    """Such a voter may have the longest log, and then three of four voters could elect nobody."""
+
+    async def body(world):
+        group, leader = await started(world, level=features.RECORDED_REQUESTS)
+        state = leader.core.state
+        await add_member(leader, Member(3, 10), Addition(3, "a:1"))
+        at = await add_member(leader, Member(3, 10), Addition(3, "a:1", 7))
+        others = [peer for peer in group.peers if peer != state.me]
+        if not committed:
+            group.crash(*others)
+        second = Addition(3, "a:1", 8)
+        begun = leader.change_members(lambda ms, now: add_learner(state, state.role, Member(3, 11), ms, now, second))
+        await trio.sleep(0.2)
+        assert (state.commit >= begun.index) == committed
+        group.crash()
+        group.start(*others)
+        group.names[3], group._incarnations[3] = group.names[0][:-1] + "3", 11  # the earlier disk comes after all
+        group._lose_disks(3)
+        group._succeed(3, at)
+        await trio.sleep(4)
+        leader = group.peers[await group.wait_leader()].node
+        members = leader.core.state.committed_membership
+        if committed:
+            assert members.learners == (Member(3, 12),)
+            assert isinstance(await add_member(leader, Member(3, 12), second), LogId)
+        else:
+            assert Member(3, 11) in members.voters and needed_incarnation(state, 3) == 11
+
+    simulate(body, tcp=True)
 
 
 def test_below_its_level_no_request_is_stored():

@@ -49,7 +49,7 @@ from shardkv.protocol import (
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
-from shardkv.raftlog.types import Entry, EntryKind, Membership
+from shardkv.raftlog.types import GIVEN_UP, Entry, EntryKind, Membership
 from shardkv.shard_copy import decode_entries, is_live_position
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.inspect.read.readable import leader_in, members_in
@@ -233,6 +233,8 @@ def _fate_of(peer: int, old: Membership, new: Membership) -> str:
         return f"added as {role}"
     if old.is_voter(peer) != new.is_voter(peer):
         return f"becomes {role}"
+    if added and added != old.addition_of(peer) and added.disk in (0, GIVEN_UP):
+        return "gives up its disk" if added.disk else "has its old disk shut out"
     return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
 
 
