@@ -122,9 +122,9 @@ async def test_disks_are_damaged_wiped_and_replaced(cluster, kv):
             await call(A)
     await cluster.snapshot(1)
     await cluster.replace(A)
-    assert await holders(cluster, b"key") == {*PEERS}
     await cluster.kill(B)
-    await kv.put("the new disk votes", b"")
+    await kv.put("the new disk votes at once", b"")
+    assert await holders(cluster, b"key") == {*PEERS}
 
 
 async def test_a_call_that_would_do_nothing_raises(shardkv_both):
@@ -136,7 +136,7 @@ async def test_a_call_that_would_do_nothing_raises(shardkv_both):
                 "kill stop start pause resume isolate partition power_cut wipe damage replace disk",
             ),
             ("there is no group 9", 9, "leader addresses settle snapshot"),
-            ("runs", A, "start wipe damage replace"),
+            ("runs", A, "start resume wipe damage replace"),
             ("two or more sides", A, "partition"),
         ):
             for call in calls.split():
@@ -203,7 +203,15 @@ def test_simple_peers_take_the_same_calls_and_settle_beside_a_writer(shardkv_sim
         cluster.pause(old := await cluster.leader(1))
         assert await cluster.leader(1) != old
         await cluster.stop(old)
+        cluster.isolate(old)
+        await cluster.replace(old)  # it does not wait for a peer that is cut off, or that crashes
+        await cluster.kill(old)
+        cluster.heal()
+        await cluster.snapshot(1)
+        async with cluster.crash_at(old, "snapshot.flip.begin"):
+            await cluster.replace(old)
         await cluster.replace(old)
+        assert not (await cluster._progress([old]))[old].recovering
         cluster.isolate("server-0-0")
         cluster.start_group(2)
         assert not world.net.reaches("server-2-0", "server-0-0")

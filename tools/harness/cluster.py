@@ -170,6 +170,8 @@ class Cluster(ABC):
         """Continue the process of a peer (SIGCONT)."""
         __tracebackhide__ = True
         with self._fault("resume", name, is_up=True):
+            if self._faults.strict and f"pause {name}" not in self._faults.lines:  # a sweep may have ended the pause
+                raise ClusterError(f"{name} runs: the test has not paused it")
             self._resume(name)
 
     def crash_at(
@@ -209,6 +211,11 @@ class Cluster(ABC):
                     with trio.move_on_after(limit_s):
                         while not trap.has_struck():
                             await trio.sleep(LOOK_S)
+                except BaseException as error:  # tidy: raises it again; the test may catch it, or be cancelling a task
+                    if self._faults.strict and not trap.has_struck():
+                        how = f"{type(error).__name__} ended the block before {name} reached {point}"
+                        self._faults.missed.append(f"crash_at() had no effect: {how}")
+                    raise
                 finally:
                     lines[place] += "" if trap.has_struck() else " (not reached)"
         finally:
@@ -276,10 +283,19 @@ class Cluster(ABC):
 
     async def replace(self, name: str, limit_s: float = REPLACE_S) -> None:
         """Give a peer that is down an empty disk and start it, like `shardkv peer replace`. A majority of its group must
-        agree without it; otherwise it keeps its old disk. `settle` waits until the new disk is filled."""
+        agree without it; otherwise it keeps its old disk. Waits until the peer may vote, unless a fault holds that up."""
         __tracebackhide__ = True
         with self._fault("replace", name, is_up=False):
             await self._replace(name, limit_s)
+            gid = next(gid for gid in self._gids() if name in self.addresses(gid))
+            with _limit(limit_s) as limit:
+                while name in (up := self._running(gid)) and 2 * (len(up) - 1) > len(self.addresses(gid)):
+                    its = (await self._progress([name])).get(name)
+                    if (its and not its.recovering) or not all(self._reaches(name, one) for one in up):
+                        break
+                    await trio.sleep(STATUS_S)
+            if limit.cancelled_caught:
+                raise ClusterError(f"the new disk of {name} is not filled after {limit_s:g} s")
 
     @abstractmethod
     async def disks(self) -> Disks:

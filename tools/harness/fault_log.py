@@ -25,6 +25,8 @@ class FaultLog:
         """What the test has done to its peers, in order."""
         self.checks: list[Callable[[], Iterable[str]]] = []
         """They describe faults that had no effect, each fault once."""
+        self.missed: list[str] = []
+        """Mistakes that cannot be raised where they show."""
         self._blocks: dict[object, str] = {}
         self._calls: dict[Coroutine[Any, Any, Any], str] = {}
 
@@ -38,7 +40,7 @@ class FaultLog:
 
     def at_end(self) -> list[str]:
         """The mistakes that the test was not told of. Only now is it certain that a call will never be awaited."""
-        found = list(self._blocks.values())
+        found, self.missed = [*self.missed, *self._blocks.values()], []
         for call, text in self._calls.items():
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
                 call.close()

@@ -3,8 +3,9 @@ takes the function to use for `trio.run`, and for the simulated half that is `Wo
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import linecache
+import re
+import warnings
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -41,7 +42,9 @@ def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
     assert factory is not None
     factory._runs = True
     try:
-        with _fixtures_in_order():
+        with pytest.MonkeyPatch.context() as patch:
+            _order_fixtures(patch)
+            patch.setattr(warnings, "showwarning", partial(_show_warning, factory._faults.missed, warnings.showwarning))
             (trio.run if factory._world is None else factory._world.run)(main)
     except BaseExceptionGroup as group:
         error = alone(group)
@@ -51,20 +54,27 @@ def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
         pytest.fail("\n".join(mistakes), False)
 
 
-@contextmanager
-def _fixtures_in_order() -> Iterator[None]:
+def _show_warning(missed: list[str], show: Any, text: Any, kind: Any, file: str, line: int, *more: Any) -> None:
+    """Note a coroutine that is dropped in the line of its call. Elsewhere, it may be garbage of another test."""
+    call = re.match(r"coroutine '.*?(\w+)' was never awaited", str(text))  # tidy: Python's words
+    if call and f"{call[1]}(" in linecache.getline(file, line):
+        missed.append(f"{call[1]}() had no effect: it needs `await` ({file}:{line})")
+    show(text, kind, file, line, *more)
+
+
+def _order_fixtures(patch: pytest.MonkeyPatch) -> None:
     """pytest-trio keeps fixtures in sets, whose order depends on addresses. A seed would not repeat its run."""
     kind = import_module("pytest_trio.plugin").TrioFixture
     collect = kind.register_and_collect_dependencies
 
-    def in_order(fixture: Any) -> list[Any]:
-        found = sorted(collect(fixture), key=lambda one: one.name)
-        for one in found if fixture._is_test else ():
+    def in_order(fixture: Any) -> Any:
+        if not fixture._is_test:
+            return collect(fixture)
+        found = sorted(collect(fixture), key=lambda one: (one.name, len(collect(one))))  # an override has the same name
+        for one in found:
             one.user_done_events = [
                 user._teardown_done for user in found if user._teardown_done in one.user_done_events
             ]
         return found
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kind, "register_and_collect_dependencies", in_order)
-        yield
+    patch.setattr(kind, "register_and_collect_dependencies", in_order)

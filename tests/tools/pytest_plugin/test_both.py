@@ -9,8 +9,10 @@ import subprocess
 import sys
 
 import pytest
+from pytest_trio.plugin import TrioFixture
 
 from shardkv import disks
+from shardkv.tools.pytest_plugin.both import _order_fixtures
 from tests.support.inner_pytest import installed, run_pytest, suite
 from tests.support.pages import ROOT, SAVED
 
@@ -59,6 +61,14 @@ def test_pyright_accepts_the_example_and_knows_its_types(tmp_path, monkeypatch):
     assert re.findall(rb"program\.py:(\d+):.*error", done.stdout) == [b"%d" % text.count("\n")], done
 
 
+def test_a_fixture_and_its_override_start_in_a_fixed_order(monkeypatch):
+    _order_fixtures(monkeypatch)
+    chain = [TrioFixture("same", None, {})]
+    for number in range(9):
+        chain.append(TrioFixture("same", None, {"same": chain[-1]}, is_test=number == 8))
+    assert chain[-1].register_and_collect_dependencies() == chain
+
+
 def test_the_page_begins_with_the_first_test_of_the_example():
     (_, text), *_ = SAVED.findall((ROOT / "docs/testing/controllers.md").read_text())
     assert text.split("\n\n\n")[1] in EXAMPLE.read_text()
@@ -70,9 +80,18 @@ async def test_fails(cluster, tidy):
     await cluster.power_cut("server-1-0")
     assert False
 
+@pytest.mark.filterwarnings("default")
 async def test_forgets(cluster):
     cluster.kill("server-1-0")
     cluster.crash_at("server-1-0", "reply")
+    cluster.controller_client().leave([1])
+    with trio.CancelScope() as scope:
+        async with cluster.crash_at("server-1-0", "reply"):
+            scope.cancel()
+
+def test_other_tests_have_no_patch():
+    from pytest_trio.plugin import TrioFixture
+    assert TrioFixture.register_and_collect_dependencies.__module__ == "pytest_trio.plugin"
 
 async def test_no_block(shardkv_both): shardkv_both()
 async def test_world(cluster, world): pass
@@ -85,7 +104,7 @@ def test_late(request): request.getfixturevalue("shardkv_both")
 @pytest.mark.process
 def test_a_failure_shows_the_cluster_and_a_mistake_is_a_failure(tmp_path):
     found = reports(said := suite(tmp_path, HEAD + FAILING, others=True))
-    assert "7 failed, 6 errors" in said and "comes too late" in found["test_late"], said
+    assert re.search("7 failed, 1 passed, .*6 errors", said) and "comes too late" in found["test_late"], said
     for half in ("real", "sim"):
         report = found[f"test_fails[{half}]"]
         assert "in order:\n  isolate server-1-0\n  power_cut server-1-0\n" in report and "torn down" in report
@@ -95,6 +114,8 @@ def test_a_failure_shows_the_cluster_and_a_mistake_is_a_failure(tmp_path):
         for test, text in (
             ("forgets", r"kill\(\) had no effect: it needs `await` .*test_suite.py"),
             ("forgets", r"crash_at\(\) had no effect: it needs `async with` .*test_suite.py"),
+            ("forgets", r"leave\(\) had no effect: it needs `await` .*test_suite.py"),
+            ("forgets", "Cancelled ended the block before server-1-0 reached reply"),
             ("no_block", r"shardkv_both\(\) had no effect"),
             ("world", "cannot be combined with `world`"),
             ("clock", "cannot be combined with `autojump_clock`"),
