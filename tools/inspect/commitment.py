@@ -72,6 +72,11 @@ class LogShape:
             return self.position(at.index) == at
         return None if at.term < self.first.term else at.term == self.first.term
 
+    def common(self, other: LogShape) -> int:
+        """The last index at which both logs are known to have the same position."""
+        ours = dict(self.ends)
+        return max((min(index, ours[term]) for term, index in other.ends if term in ours), default=0)
+
     def runs(self) -> Iterator[tuple[int, int, int]]:
         """(term, first known index, last index) for each term."""
         start = self.first.index

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from shardkv.places import peer_name
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.tools.cluster.remote.unfinished import BegunRecovery
 from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.commitment import LogShape
+from shardkv.tools.inspect.digests import Digests
 from shardkv.tools.inspect.words import Row
-
-DIGEST_BYTES = 8
 
 NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
 
@@ -135,23 +134,6 @@ class Facts:
 
 
 @dataclass
-class Digests:
-    """The digests of a peer's entries `first` to `last`. They are in a file from `offset` on: a log may be long."""
-
-    file: IO[bytes]
-    offset: int
-    first: int
-    last: int
-
-    def read(self, first: int, last: int) -> bytes:
-        """Those of these entries; b"" unless it has them all."""
-        if not self.first <= first <= last <= self.last:
-            return b""
-        self.file.seek(self.offset + (first - self.first) * DIGEST_BYTES)
-        return self.file.read((last - first + 1) * DIGEST_BYTES)
-
-
-@dataclass
 class Disk:
     """A place that was read. `label` is its name for people. `problems` is what is wrong with it by itself, and `opened`
     is false if there was nothing to read. `log_missing`: the reason is that log/ is gone.
@@ -168,7 +150,7 @@ class Disk:
     owner: Owner | None = None
     facts: Facts | None = None
     later: Facts | None = None
-    digests: Digests | None = None
+    digests: Digests = field(default_factory=Digests)
     log_missing: bool = False
     kinds: Mapping[str, Problem] = field(default_factory=dict)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import closing
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -12,8 +14,10 @@ import trio
 
 from shardkv import disks
 from shardkv.raftlog.net.access import Role, Token
+from shardkv.tools.cli.inspect.commands import SECTIONS
 from shardkv.tools.demos.stories import LIMITS
 from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.read.follow import follow
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
@@ -22,7 +26,7 @@ from tests.tools.inspect.helpers import browser_data, in_this_process, run
 pytestmark = pytest.mark.slow
 
 
-def play(folder: Path, value: bytes = b"paid") -> float:
+def play(folder: Path, value: bytes = b"paid", ends: int = 1) -> float:
     """Writes `before` and `after` a compaction. Returns a time at which "order" existed."""
 
     async def body(world) -> float:
@@ -42,7 +46,8 @@ def play(folder: Path, value: bytes = b"paid") -> float:
         at = world._wall_ms("model") / 1000
         await trio.sleep(1)
         await kv.delete("order")
-        await kv.put("last", value)
+        for _ in range(ends):
+            await kv.put("last", value)
         await trio.sleep(5)
         write_directories(cluster._raft_groups(), folder / "before")
         for node in (peer.node for group in cluster._raft_groups() for peer in group.peers.values()):
@@ -83,6 +88,34 @@ QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it c
     "verdict": ("verdict {}", "result configuration", None),
     "verify": ("verify {}", "", None),
 }
+COPIES = {"export": "export {0} {1}.x; import {1}.x {1}", "copy": "copy {0} {1}", "repair": "repair {0} {1}"}
+
+
+def test_every_verb_is_asked() -> None:
+    lines = [*(words for words, _, _ in QUESTIONS.values()), *";".join(COPIES.values()).split(";"), "follow"]
+    assert {line.split()[0] for line in lines} == {verb for section in SECTIONS.values() for verb in section}
+
+
+@pytest.mark.parametrize("way", COPIES)
+def test_a_copy_has_the_same_history_or_names_the_gap(played, way: str, tmp_path: Path) -> None:
+    for name in ("before", "after", "one"):
+        (new := tmp_path / name / "server-1-0").parent.mkdir()
+        for line in COPIES[way].split(";"):
+            code, _, said = run(*(word.format(played[0] / name / new.name, new) for word in line.split()))
+            assert code == 0, said
+        assert run("get", new, "last", "--through-log")[1].endswith("paid\n")
+        told = run("history", new, "order")[1]
+        assert "paid" in told or (name != "before" and "are compacted" in told)
+
+
+def test_follow_names_the_compacted_entries(played) -> None:
+    def followed(name: str) -> list[dict]:
+        with closing(follow(played[0] / name / "server-1-0", 1)) as rows:
+            return list(takewhile(lambda row: row.get("event") != "idle", rows))
+
+    first, *_, last = (row["index"] for row in followed("before") if "index" in row)
+    for name in ("after", "one"):
+        assert {"event": "compacted", "from": first, "to": last} in followed(name)
 
 
 @pytest.mark.parametrize("question", QUESTIONS)
@@ -139,9 +172,21 @@ def test_a_gap_names_the_corrupt_past(played, tmp_path: Path) -> None:
         assert "server-1-1: the recent past has 1 corrupt file" in run(verb, tmp_path / "copy", "--json")[2]
 
 
-def test_a_fork_is_found_in_compacted_entries(played, tmp_path: Path) -> None:
-    play(tmp_path, b"owed")
+@pytest.mark.parametrize("ends", [1, 2], ids=["equally long", "one is longer"])
+def test_a_fork_is_found_in_compacted_entries(played, ends: int, tmp_path: Path) -> None:
+    play(tmp_path, b"owed", ends)
     shutil.rmtree(tmp_path / "after/server-1-0")
     shutil.copytree(played[0] / "after/server-1-0", tmp_path / "after/server-1-0")
-    rows = map(json.loads, run("log", tmp_path / "after", "--key", "order", "--kind", "put", "--json")[1].splitlines())
+    out = run("log", tmp_path / "after", "--key", "order", "--kind", "put", "--json")[1]
+    rows = [json.loads(line) for line in out.splitlines()]
     assert [(row["operations"][0]["value"], row["forked"]) for row in rows] == [("paid", True), ("owed", True)]
+    for words, text in {
+        "verdict": "committed entry {} at",
+        "verify": "committed entry {} at",
+        "diff --group 1": "the first difference is at index {}: conflict",
+        "history last": "different things at index {}:",
+        "lost": "put last",
+    }.items():
+        verb, *rest = words.split()
+        code, out, _ = run(verb, tmp_path / "after", *rest)
+        assert code == 1 and text.format(rows[0]["index"]) in " ".join(out.split()), out

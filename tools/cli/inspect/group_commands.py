@@ -15,7 +15,7 @@ from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, places, progress_bar, show, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
-from shardkv.tools.inspect.ask.reader import ask, read_each
+from shardkv.tools.inspect.ask.reader import ask, is_address, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, gaps_of, groups_of, old_traces, one_cluster, read_traces
 from shardkv.tools.inspect.judge.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
@@ -54,6 +54,8 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     merged: list[MergedRange] = []
     copies, worst = _logs(directories, gid)
     group, faults = compare_group([copy.place for copy in copies])
+    if any(index <= copy.base for index, _, _ in group.history.conflicts for copy in copies):
+        copies, _ = _logs([copy.place for copy in copies], gid, kept=True)
     done = compare(
         copies,
         lambda found: show([with_old_keys("diff", asdict(found))], as_json, lambda _: _range_line(found)),
@@ -69,12 +71,12 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
 
 
-def _logs(directories: Sequence[Path], gid: int | None) -> tuple[list[LogCopy], int]:
+def _logs(directories: Sequence[Path], gid: int | None, *, kept: bool = False) -> tuple[list[LogCopy], int]:
     """The logs of one group's peers, and the worst exit code of peers that cannot be read."""
     logs: list[tuple[Path, PeerSummary, Iterator[Row]]] = []
 
     def read(place: Path) -> None:
-        answer = ask("sketch", place)
+        answer = ask("sketch", place, kept=kept and not is_address(place))
         head = PeerSummary.from_row(next(answer))
         if gid in (None, head.gid) and head.store == "kvsrv":
             warn(has_no_log(head.directory, bytes.fromhex(head.cluster)))

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
-from typing import IO
 
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
-from shardkv.tools.inspect.facts import DIGEST_BYTES, Digests, Disk, Facts, Owner, Problem
+from shardkv.tools.inspect.digests import Digests
+from shardkv.tools.inspect.facts import Disk, Facts, Owner, Problem
 from shardkv.tools.inspect.words import Row
 
 Progress = Callable[[int, int], None]
@@ -27,22 +27,27 @@ def labels_of(places: Sequence[Path]) -> dict[Path, str]:
     return {place: name if uses[name] == 1 else str(place) for place, name in names.items()}
 
 
-def examine(places: Sequence[Path], spool: IO[bytes], progress: Progress) -> list[Disk]:
-    """Verify each place, and get its facts. The digests go to `spool`."""
+def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
+    """Verify each place, and get its facts."""
     labels = labels_of(places)
     disks: list[Disk] = []
     while rest := places[len(disks) :]:
         batch = list(takewhile(lambda place: not is_address(place), rest)) or rest[:1]
-        left = iter(batch)
+        end, digests = len(disks) + len(batch), Digests()
         try:
-            answers = ask("verify", *batch, compared="all" if len(places) > 1 else "alone")
-            for answer, digests in _reports(
-                answers, spool, lambda part: progress(STEPS * len(disks) + part, STEPS * len(places))
-            ):
-                place = next(left)
-                disks.append(_disk(place, labels[place], answer, digests))
+            for answer in ask("verify", *batch, compared="all" if len(places) > 1 else "alone"):
+                if answer.get("first") is not None:  # a running peer may be checked again
+                    digests = Digests()
+                if "digests" in answer:
+                    digests.add(answer["first"] or digests.last + 1, answer["digests"])
+                if "findings" in answer:
+                    disks.append(_disk(place := places[len(disks)], labels[place], answer, digests))
+                    digests = Digests()
+                if "total" in answer or "findings" in answer:
+                    part = min(STEPS, STEPS * answer.get("done", 0) // (answer.get("total") or 1))
+                    progress(STEPS * len(disks) + part, STEPS * len(places))
         except Unreadable as error:  # because of the directory that it was reading
-            if (failed := next(left, None)) is not None:
+            for failed in places[len(disks) : end][:1]:
                 disks.append(Disk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
     for disk in disks:
         if disk.facts is None and disk.problems and len(disks) > 1:  # its log may be the only proof of a loss
@@ -51,26 +56,7 @@ def examine(places: Sequence[Path], spool: IO[bytes], progress: Progress) -> lis
     return disks
 
 
-def _reports(
-    answers: Iterable[Row], spool: IO[bytes], told: Callable[[int], None]
-) -> Iterator[tuple[Row, Digests | None]]:
-    """The last object about each place, with its digests. A peer from before 0.5.0 may send them in that object."""
-    digests = None
-    for answer in answers:
-        if "total" in answer:
-            told(min(STEPS, STEPS * answer["done"] // max(answer["total"], 1)))
-            continue
-        if answer.get("first") is not None:
-            digests = Digests(spool, spool.tell(), answer["first"], answer["first"] - 1)
-        if digests is not None:
-            digests.last += spool.write(bytes.fromhex(answer["digests"])) // DIGEST_BYTES
-        if "findings" in answer:
-            told(STEPS)
-            yield answer, digests
-            digests = None
-
-
-def _disk(place: Path, label: str, answer: Row, digests: Digests | None) -> Disk:
+def _disk(place: Path, label: str, answer: Row, digests: Digests) -> Disk:
     owner = Owner(*answer["owner"]) if answer.get("owner") else None
     facts = Facts.from_row(answer["facts"]) if answer.get("facts") else None
     missing = answer.get("log_missing", False)

@@ -4,7 +4,7 @@ committed, where they fork, and which are missing."""
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines
 from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.digests import Digests
+from shardkv.tools.inspect.facts import Disk, Facts
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
@@ -84,6 +86,21 @@ class GroupHistory:
         self._proofs: dict[tuple[str, ...], Commitment] = {}
         self._bases: dict[str, int] = {}
         self.problems: dict[Path, Unreadable] = {}
+        self._facts: dict[str, Facts] = {}
+        self.read: dict[str, tuple[int, Digests]] = {}
+        """Of the peers that the caller has read: the last committed index, and the digests that it has got."""
+        self._last_command = cache(lambda name, index: _answer("last_command", places[name], index=index).get("digest"))
+
+    @classmethod
+    def of(cls, gid: int, disks: Sequence[Disk]) -> GroupHistory:
+        """From disks that were read, by their labels. A peer before 0.5.0 may tell only the digests of committed entries."""
+        found = cls("", gid, {disk.label: disk.place for disk in disks}, {})
+        for disk in disks:
+            commit = 0 if disk.problems else disk.digests.last
+            if disk.facts and (shape := disk.facts.shape):
+                found._facts[disk.label], found.shapes[disk.label], commit = disk.facts, shape, shape.commit
+            found.read[disk.label] = commit, disk.digests
+        return found
 
     @property
     def shapes(self) -> dict[str, LogShape]:
@@ -105,12 +122,45 @@ class GroupHistory:
     def diverged(self) -> Iterator[tuple[str, str]]:
         """Pairs of disks with different committed entries. Terms alone do not show that: copies of a group that ran apart
         count the same terms."""
-        digest_at = cache(lambda name, index: _answer("last_command", self.places[name], index=index).get("digest"))
-        for pair in combinations(self.shapes, 2):
-            index = min(self.commitment().through(self.shapes[name]) for name in pair)
-            positions = {self.shapes[name].position(index) for name in pair}
-            if len(positions - {None}) > 1 or len({digest_at(name, index) for name in pair} - {None}) > 1:
-                yield pair
+        return filter(self._end_apart, combinations(self.shapes, 2))
+
+    def _end_apart(self, pair: tuple[str, str]) -> bool:
+        index = min(self.commitment().through(self.shapes[name]) for name in pair)
+        positions = {self.shapes[name].position(index) for name in pair}
+        return len(positions - {None}) > 1 or len({self._last_command(name, index) for name in pair} - {None}) > 1
+
+    @cached_property
+    def conflicts(self) -> list[tuple[int, str, str]]:
+        """(index, peer, peer) in order: where two that were `read` first differ in committed entries, or within a term."""
+        return sorted((index, *pair) for pair in combinations(self.read, 2) if (index := self._conflict(pair)))
+
+    def _conflict(self, pair: tuple[str, str]) -> int:
+        (last, ours), (commit, theirs) = (self.read[name] for name in pair)
+        last = min(last, commit)
+        if not self._facts.keys() >= set(pair):
+            return ours.compare(theirs, last)[1]
+        (a, b), shape = (self._facts[name] for name in pair), self.shapes[pair[0]]
+        if not (a.running and ours.has_past) and not (
+            b.running and theirs.has_past
+        ):  # else its tail may be a newer one
+            last = max(last, shape.common(self.shapes[pair[1]]))
+        equal, index = ours.compare(theirs, last)
+        unread = [name for name in pair if not self.read[name][1].has_past]
+        if not (unread and (a.base or b.base)) or any(is_address(self.places[name]) for name in pair):
+            return index
+        # Kept pasts are long. Equal states vouch for them, or else an equal command: its time makes it unique.
+        if a.applied == b.applied and a.state_hash and b.state_hash:
+            suspect = a.state_hash != b.state_hash
+        else:
+            suspect = not any(first < equal <= end for _, first, end in shape.runs()) and self._end_apart(pair)
+        if not index and not suspect:
+            return 0
+        for name in unread:
+            commit, digests = self.read[name]
+            for at, _, digest, _ in (row for row in self._sketch(name, True) if row[0] <= commit):
+                digests.add(at, digest)
+            digests.has_past = True
+        return ours.compare(theirs, last)[1]
 
     @cached_property
     def _joined(self) -> tuple[list[Run], list[Parting]]:

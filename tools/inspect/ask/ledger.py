@@ -26,7 +26,6 @@ CREATE INDEX by_hash ON points (hash, stretch, changes);
 CREATE TABLE cells (stretch, key, step, version, expires_ms, time_ms, author, value);
 CREATE INDEX by_key ON cells (stretch, key, step);
 CREATE TABLE spared (stretch, key, step, PRIMARY KEY (stretch, key, step)) WITHOUT ROWID;
-CREATE TABLE entries (log, idx, digest, PRIMARY KEY (log, idx)) WITHOUT ROWID;
 CREATE TABLE hints (log, idx, time_ms, shard, key, num, operation, crc, author, UNIQUE (log, shard, key, operation));
 CREATE TABLE piles (pile, key, stretch, since);
 CREATE INDEX by_pile ON piles (pile, key);
@@ -156,8 +155,9 @@ class Ledger:
             if "shard" in row:
                 self._keep(last[row["shard"]], row, committed)
             elif "index" in row:
-                self._keep_entry(log, row)
+                disk.digests.add(row["index"], row["digest"])
                 if "hints" in row:
+                    self._keep_hints(log, row)
                     blind = range(blind.start if row["index"] == blind.stop else row["index"], row["index"] + 1)
                     self.unreplayed += (Unreplayed(disk, gid, *span) for span in written.see(row))
             else:
@@ -165,12 +165,9 @@ class Ledger:
         self.stretches += added
         return damage
 
-    def _keep_entry(self, log: int, row: Row) -> None:
+    def _keep_hints(self, log: int, row: Row) -> None:
         """Of the repeats of an operation only the first one counts."""
-        self._db.execute("INSERT INTO entries VALUES (?, ?, ?)", (log, row["index"], row["digest"]))
-        hints = (
-            (log, row["index"], row["time_ms"], shard, _bytes(key), *rest) for shard, key, *rest in row.get("hints", ())
-        )
+        hints = ((log, row["index"], row["time_ms"], shard, _bytes(key), *rest) for shard, key, *rest in row["hints"])
         self._db.executemany("INSERT OR IGNORE INTO hints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", hints)
 
     def _keep(self, stretch: Stretch, row: Row, committed: int) -> None:
@@ -191,15 +188,6 @@ class Ledger:
             stretch.end = End(*row["end"])
 
     # --- logs --------------------------------------------------------------------------------------------------------
-
-    def common(self, one: Stretch, other: Stretch) -> int | None:
-        """The index up to which the logs of their disks are equal. None if they share no entry."""
-        pairs = "FROM entries a CROSS JOIN entries b ON (b.log, b.idx) = (?, a.idx) WHERE a.log = ?"
-        differ = f"SELECT coalesce(min(a.idx), {LAST}) {pairs} AND a.digest != b.digest"
-        found: int | None = self._db.execute(
-            f"SELECT max(a.idx) {pairs} AND a.idx < ({differ})", (other.log, one.log) * 2
-        ).fetchone()[0]
-        return found
 
     def _hinted(self, what: str, stretch: Stretch, where: str, *values: Any) -> list[Any]:
         query = f"SELECT {what} FROM hints WHERE log = ? AND shard = ? AND idx > ? AND idx <= ? AND {where}"

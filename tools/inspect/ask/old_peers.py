@@ -6,6 +6,7 @@ from shardkv.tools.inspect.words import Row, safe
 
 NEWER_OPTIONS = {
     "log": ("outcomes", "shards", "prefix", "by", "authors", "names", "kept"),
+    "history": ("compared",),
     "sketch": ("kept",),
     "trace": ("known",),
 }

@@ -9,6 +9,7 @@ from pathlib import Path
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.mass_writes import MassWrite
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.digests import Digests
 from shardkv.tools.inspect.phrases import token_words
 from shardkv.tools.inspect.words import Row, key_meant
 
@@ -44,11 +45,14 @@ class KeyHistory:
         return [self.head, *self.operations, end]
 
 
-def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistory:
-    """`label` takes the place of the peer's name, if that does not tell it from a copy."""
+def peer_history(peer: AtHand, question: Question, label: str = "", digests: Digests | None = None) -> KeyHistory:
+    """`label` takes the place of the peer's name, if that does not tell it from a copy. It adds to `digests`."""
     options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.options(question.shards)}
     export = None if question.export is None else str(question.export)
-    head, *rows, end = ask("history", peer.place, export=export, **options)
+    head, *rows, end = ask("history", peer.place, export=export, compared=digests is not None, **options)
+    if digests is not None:
+        for part in end["digests"]:
+            digests.add(*part)
     head["peer"] = label or head["peer"]
     for row in rows:
         fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])

@@ -17,22 +17,20 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.shell import command
+from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.scope import by_its_name, is_served, replace_command
 from shardkv.tools.inspect.commitment import Commitment, LogShape
-from shardkv.tools.inspect.facts import DIGEST_BYTES, Digests, Disk, Facts
+from shardkv.tools.inspect.facts import Disk, Facts
 from shardkv.tools.inspect.judge.findings import Finding, listed
 from shardkv.tools.inspect.rules import contradiction
 from shardkv.tools.inspect.words import clock, position
 
-CHUNK = 8192
-"""How many digests are compared at a time."""
 OLD_COPY = (
     "a directory was put back from an old copy, a machine was restored, or a disk has lost writes that it had confirmed"
 )
@@ -124,9 +122,14 @@ class Group:
         return (self.size - 1) // 2
 
     @cached_property
+    def history(self) -> GroupHistory:
+        """What their logs and kept pasts say together."""
+        return GroupHistory.of(self.gid, self.disks)
+
+    @property
     def commitment(self) -> Commitment:
         """What is committed."""
-        return Commitment(log.shape for log in self.logs)
+        return self.history.commitment()
 
 
 def replacing(disk: Disk) -> str:
@@ -144,8 +147,8 @@ def lacks_what_it_had(group: Group, old: Disk) -> bool:
     at = shape.position(shape.commit) or ZERO
     if group.leave_no_majority([log for log in group.later if log.shape.holds(at) is False and log.shape.counts]):
         return True
-    differ = (_first_difference(old, disk) for disk in group.disks if disk.digests and old.digests)
-    return group.commitment.of(at) == "no" or any(index is not None and index <= shape.commit for index in differ)
+    conflicts = (one for disk in group.disks for one in GroupHistory.of(group.gid, (old, disk)).conflicts)
+    return group.commitment.of(at) == "no" or any(index <= shape.commit for index, _, _ in conflicts)
 
 
 def cross_check(group: Group) -> Iterator[Finding]:
@@ -191,7 +194,7 @@ def _lost_entries(group: Group) -> Iterator[Finding]:
             continue
         names = [log.label for log in lacking]
         holders = [log.label for log in group.logs if log.shape.holds(at)]
-        first = 1 + max(_common(witness.shape, log.shape) for log in lacking)
+        first = 1 + max(witness.shape.common(log.shape) for log in lacking)
         entries = f"entries {first} to {at.index} are" if first < at.index else f"entry {at.index} is"
         if any(log.shape.last > at for log in lacking):
             advice = _rescue(group, witness)
@@ -228,12 +231,6 @@ def _start_in_turn(group: Group, first: Sequence[str]) -> str:
         f"with {start}, if possible one that has not "
         "gone back in time. Start the rest when `shardkv status --dir DIR` shows that those have caught up."
     )
-
-
-def _common(a: LogShape, b: LogShape) -> int:
-    """The last index at which both logs are known to have the same position."""
-    ours = dict(a.ends)
-    return max((min(index, ours[term]) for term, index in b.ends if term in ours), default=0)
 
 
 def _terms_taken(group: Group, log: Log) -> Iterator[tuple[int, str]]:
@@ -435,16 +432,14 @@ def _different_histories(group: Group) -> Iterator[Finding]:
 
 def _different_entries(group: Group) -> Iterator[Finding]:
     """The first index at which two peers differ and must not, and the peers that differ from most."""
-    logs = [disk for disk in group.disks if disk.digests is not None]
-    differ = [index for a, b in combinations(logs, 2) if (index := _first_difference(a, b)) is not None]
-    if not differ:
+    if not group.history.conflicts:
         return
-    index = min(differ)
-    sure = [disk for disk in logs if _commit(disk) >= index]
-    committed = len({disk.digests.read(index, index) for disk in sure if disk.digests} - {b""}) > 1
+    index = group.history.conflicts[0][0]
+    sure = [disk for disk in group.disks if group.history.read[disk.label][0] >= index]
+    committed = len({disk.digests.read(index, index) for disk in sure} - {b""}) > 1
     versions: dict[bytes, list[Disk]] = {}
-    for disk in sure if committed else logs:
-        if disk.digests is not None and (digest := disk.digests.read(index, index)):
+    for disk in sure if committed else group.disks:
+        if digest := disk.digests.read(index, index):
             versions.setdefault(digest, []).append(disk)
     most, *others = sorted(versions.values(), key=len, reverse=True)
     odd = [disk for there in others for disk in there]
@@ -452,30 +447,6 @@ def _different_entries(group: Group) -> Iterator[Finding]:
     text = f"{'committed entry' if committed else 'entry'} {index} at {theirs} differs from that at {ours}"
     proof = [] if committed else ["two of them have the same term, which has only one leader"]
     yield _fork(group, text, [odd[0].label], *proof)
-
-
-def _commit(disk: Disk) -> int:
-    """A peer from before 0.5.0 may have no facts, and tell only the digests of committed entries."""
-    if disk.facts and disk.facts.shape:
-        return disk.facts.shape.commit
-    return disk.digests.last if disk.digests and not disk.problems else 0
-
-
-def _first_difference(a: Disk, b: Disk) -> int | None:
-    ours, theirs = a.digests, b.digests
-    assert isinstance(ours, Digests) and isinstance(theirs, Digests)
-    last = min(_commit(a), _commit(b))
-    if a.facts and a.facts.shape and b.facts and b.facts.shape:
-        last = max(last, _common(a.facts.shape, b.facts.shape))
-    last = min(last, ours.last, theirs.last)
-    for first in range(max(ours.first, theirs.first), last + 1, CHUNK):
-        one, other = (digests.read(first, min(first + CHUNK - 1, last)) for digests in (ours, theirs))
-        if one != other:
-            return (
-                first
-                + next(at for at, pair in enumerate(zip(one, other, strict=True)) if pair[0] != pair[1]) // DIGEST_BYTES
-            )
-    return None
 
 
 def _different_states(group: Group) -> Iterator[Finding]:

@@ -18,11 +18,13 @@ from pathlib import Path
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.gather import labels_of
+from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_writes_of
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
 from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
+from shardkv.tools.inspect.digests import Digests
 from shardkv.tools.inspect.judge.timeline import Configuration, configurations
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, key_meant
@@ -148,14 +150,17 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
     # peers go on, so by what is stored now, the last one read would be the only current one.
     stored = 0
     places = sorted(heads, key=lambda place: heads[place].last, reverse=True)
+    history = GroupHistory(heads[places[0]].cluster, heads[places[0]].gid, {})
     for place, label in labels_of(places).items():
+        digests = Digests()
         try:
             answers.append(
-                peer_history(AtHand(place), question, label if label != place.name and place.is_dir() else "")
+                peer_history(AtHand(place), question, label if label != place.name and place.is_dir() else "", digests)
             )
         except Unreadable as error:
             errors.append(error)
             continue
+        history.read[answers[-1].head["peer"]] = answers[-1].head["commit"], digests
         stored = max(stored, heads[place].applied.index, answers[-1].head["first"] - 1)
         if not answers[0].operations and _latest(answers[0])["state"] == "absent":
             break
@@ -173,7 +178,11 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
     fullest = max(current, key=lambda one: (sum(row["index"] <= common for row in one.operations), -one.unknown))
     lacking = (one for one in answers if one.damaged or (one is fullest and not whole))
     limits = [f"{one.head['peer']}: {limit}" for one in lacking for limit in one.limits]
-    disputes = list(_disputes(answers, operations))
+    disputes = [
+        f"{one} and {other} have committed different things at index {index}: see `shardkv inspect DIR`"
+        for index, one, other in history.conflicts
+        if operations and index <= operations[-1]["index"]
+    ]
     best = max(answers, key=lambda answer: answer.now["at"][1] if answer.now else -1)
     damaged = bool(disputes) or any(answer.damaged for answer in answers)
     return KeyHistory(best.head, operations, best.present, best.now, [*limits, *disputes], damaged)
@@ -184,18 +193,6 @@ def _identity(row: Row) -> tuple[int, ...]:
     install."""
     within = {"install": 0, "expire": 1}.get(row["command"], 2)
     return row["index"], row["term"], row["operation"], row["time_ms"], within
-
-
-def _disputes(answers: Sequence[KeyHistory], operations: Sequence[Row]) -> Iterator[str]:
-    """Each peer that knows its whole past, and lacks an operation that another one has committed."""
-    for answer in (answer for answer in answers if not answer.limits):
-        has = set(map(_identity, answer.operations))
-        for row in operations:
-            sure = row["committed"] and _certainty(row) == 2
-            if sure and row["index"] <= answer.head["commit"] and _identity(row) not in has:
-                peers = f"{row['peer']} and {answer.head['peer']}"
-                yield f"{peers} have committed different things at index {row['index']}: see `shardkv inspect DIR`"
-                break
 
 
 def _certainty(row: Row) -> int:

@@ -186,7 +186,7 @@ class Branch:
             for number, part in enumerate(self.line.parts)
             if (part[0].gid, part[0].end.brought_by) == copy
         ]
-        index = max((ledger.common(stretch, part) or 0 for _, part, _ in parts), default=0)
+        index = max((stretch.disk.digests.compare(part.disk.digests, LAST)[0] for _, part, _ in parts), default=0)
         if not index:
             return False
         self._after, self.cut = index, self._step_at(index)

@@ -27,6 +27,7 @@ from shardkv.tools.common.failure import UNREACHABLE, fail
 from shardkv.tools.common.recovery_text import may_have, source_of
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.gather import Progress, read_again, survey
+from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.last_words import last_words, of_these_disks
 from shardkv.tools.inspect.ask.ledger import LAST, Cell, Ledger, Stretch
 from shardkv.tools.inspect.ask.outlines import Outline, outline_of
@@ -207,7 +208,7 @@ class _Search:
         shards = next(filter(None, (AtHand(log.disk.place).shards for log in reversed(logs))), None)
         for done, log in enumerate(logs):
             progress(done, 2 * len(logs))
-            if found := outline_of(log.disk.place, shards):
+            if found := outline_of(log.disk, shards):
                 self.outlines[log.disk.place] = found
         self.past = {log.disk.place for log in logs if self._is_past(log)}
         suspect = self._suspect_shards()
@@ -245,7 +246,7 @@ class _Search:
         if contradict(log, present):
             return False
         through = min(self._committed(log), ours.last) if self._is_member(log) else ours.last
-        if (proved := ours.leads_to(self.outlines[side.place], through)) is not None:
+        if (proved := self._leads_to(log.disk, side, through)) is not None:
             return proved
         peer, incarnation = log.shape.peer, log.shape.incarnation
         has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
@@ -256,6 +257,15 @@ class _Search:
             if other.shape.commit > ours.last and not contradict(other, present) and not group.learns(other.shape.peer)
         )
         return (has_left or self._is_member(log)) and 2 * witnesses > group.size
+
+    def _leads_to(self, one: Disk, other: Disk, through: int) -> bool | None:
+        """Whether one history, up to an index, is the beginning of the other one. None if they share too few entries to
+        tell: only commands are unique, because they have a time."""
+        ours, theirs = self.outlines[one.place], self.outlines[other.place]
+        first, (equal, differs) = max(ours.first, theirs.first), one.digests.compare(other.digests, through)
+        if differs or through > theirs.last or (through == ours.last == theirs.last and ours.copies != theirs.copies):
+            return False
+        return True if equal and (first == 1 or first <= ours.last_command) else None
 
     def _is_repaired(self, shard: int) -> bool:
         """Whether the shard may have gone on from an older copy."""
@@ -288,7 +298,7 @@ class _Search:
         if ours is None or len(alike) > 1 or theirs.has_exports:
             return False
         reaches = ours.first <= theirs.first and ours.replays_from <= theirs.replays_from
-        return reaches and bool(theirs.leads_to(ours, theirs.last))
+        return reaches and bool(self._leads_to(other.disk, one.disk, theirs.last))
 
     def holders(self, stretch: Stretch) -> list[str]:
         """The labels of the disks that have a stretch."""
@@ -346,7 +356,7 @@ class _Search:
             self.sure.discard(_gid(disk))
 
     def _commitment(self, gid: int) -> Commitment:
-        return Commitment(log.shape for log in self.logs.values() if log.disk.owner and log.disk.owner.gid == gid)
+        return GroupHistory.of(gid, [log.disk for log in self.logs.values() if _gid(log.disk) == gid]).commitment()
 
     def _compare(self, stretches: list[Stretch], lost: _Pile, kept: _Pile) -> bool:
         """Those of one shard. False if no group serves it."""

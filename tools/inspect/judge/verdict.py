@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from tempfile import SpooledTemporaryFile
 from typing import get_args
 
 from shardkv.places import MANIFEST_FILE, split_name
@@ -40,8 +39,6 @@ from shardkv.tools.inspect.judge.shard_check import (
 from shardkv.tools.inspect.judge.what_is_next import what_is_next
 from shardkv.tools.inspect.words import Row
 
-SPOOL_BYTES = 1 << 20
-"""More digests than this go to a temporary file."""
 NO_CLUSTER = bytes(16).hex()
 """That of a folder of `shardkv.open`."""
 
@@ -54,25 +51,24 @@ def judge(paths: Iterable[Path], progress: Progress = lambda done, total: None) 
 
 def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
     words = {place: last_words(place) for place in scope.places}  # first: a disk is never older than what its log says
-    with SpooledTemporaryFile(SPOOL_BYTES) as spool:
-        all_disks = examine([*scope.places, *scope.aside], spool, progress)
-        words = of_these_disks(words, all_disks)
-        members = sort_out(all_disks, scope)
-        known = in_force(members.groups.get(0))
-        gids = known.stage.retired if known else frozenset()
-        retired = [disk for disk in all_disks if old_check.gid_of(disk, members.cluster) in gids]
-        disks = [disk for disk in all_disks if old_check.gid_of(disk, members.cluster) not in gids]
-        if retired:
-            members = sort_out(disks, scope)
-        old = {one.disk.place for one in members.old}
-        disks = [disk for disk in disks if disk.place not in old]
+    all_disks = examine([*scope.places, *scope.aside], progress)
+    words = of_these_disks(words, all_disks)
+    members = sort_out(all_disks, scope)
+    known = in_force(members.groups.get(0))
+    gids = known.stage.retired if known else frozenset()
+    retired = [disk for disk in all_disks if old_check.gid_of(disk, members.cluster) in gids]
+    disks = [disk for disk in all_disks if old_check.gid_of(disk, members.cluster) not in gids]
+    if retired:
+        members = sort_out(disks, scope)
+    old = {one.disk.place for one in members.old}
+    disks = [disk for disk in disks if disk.place not in old]
+    between = list(_between(members, known))
+    if between and any(disk.facts and disk.facts.running for disk in disks):
+        read_again(disks)
         between = list(_between(members, known))
-        if between and any(disk.facts and disk.facts.running for disk in disks):
-            read_again(disks)
-            between = list(_between(members, known))
-        between = [peer_check.or_copied_live(one, members.groups.values()) for one in between]
-        past = [*old_check.old_disks(members, between), *old_check.given_up(known, retired, members.cluster)]
-        past += old_check.accepted_loss(scope, members, known, retired, between)
+    between = [peer_check.or_copied_live(one, members.groups.values()) for one in between]
+    past = [*old_check.old_disks(members, between), *old_check.given_up(known, retired, members.cluster)]
+    past += old_check.accepted_loss(scope, members, known, retired, between)
     whole = {folder.path for folder in scope.folders if folder.whole}
     found: list[Finding] = []
     for disk in disks:

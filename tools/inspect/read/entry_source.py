@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,7 +24,7 @@ class EntrySource:
     """The entries `low` to `high`. The kept past is loaded as far as the index `back_to`, and not at all for None. No
     transaction stays open, so a slow reader pins no pages of a running peer."""
 
-    def __init__(self, peer: OpenPeer, back_to: int | None = 1) -> None:
+    def __init__(self, peer: OpenPeer, back_to: int | None = 1, window: Window | None = None) -> None:
         self._peer, self._log = peer, peer.log
         self._window: Window | None = None
         with peer.log.read() as txn:
@@ -31,11 +32,11 @@ class EntrySource:
         self._joint, self._kept_to, self._problem = self.low, 0, ""
         try:
             if back_to is not None:
-                self._extend(max(back_to, 1))
+                self._extend(max(back_to, 1), window)
         except (StoreError, CodecError) as error:
             self._problem = f"the recent past cannot be used: {error}"
 
-    def _extend(self, back_to: int) -> None:
+    def _extend(self, back_to: int, opened: Window | None) -> None:
         with self._log.read() as txn:
             base = read_base(txn)[0].index
         if back_to > base:
@@ -43,7 +44,7 @@ class EntrySource:
         from shardkv.tools.inspect.read.window import open_window  # which takes long to load
 
         self._kept_to = min(self.low - 1, base) if self.high else base
-        with open_window(self._peer) as window:
+        with nullcontext(opened) if opened else open_window(self._peer) as window:
             if (start := window.start_for(back_to - 1).index) <= self._kept_to and start < base:
                 self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain
 from pathlib import Path
 
 from shardkv.machine import versioned
@@ -18,7 +17,8 @@ from shardkv.raftlog.storage import CorruptLog
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.tools.inspect.read.describe import decoded_operation
 from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.readable import Gap, digest, indexes, readable_entries
+from shardkv.tools.inspect.read.entry_source import EntrySource
+from shardkv.tools.inspect.read.readable import Gap, digest
 from shardkv.tools.inspect.read.replay import reach_in
 from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.inspect.words import Row
@@ -28,18 +28,16 @@ _ON_KEYS = {bytes([0x80 + items, tag]) for items in range(24) for tag in (Tag.PU
 
 
 def outline(directory: Path, shards: int | None) -> Row:
-    """The fields of `ask.outlines.Outline`. Raises `StoreError` if any entry or row is damaged."""
+    """The fields of `ask.outlines.Outline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         view, here = window.view, reach_in(window.view)
-        assert view.log is not None
-        low, high = indexes(view.log)
-        low = min(low, here.base.index + 1) if low <= high else here.base.index + 1
-        first = min(low, window.first.index + 1)
-        kept = window.kept_entries(first, low - 1) if first < low else ()
+        source = EntrySource(peer, 1, window)
+        first = min(source.low, here.base.index + 1) if source.high else here.base.index + 1
         digests, steps, timed = bytearray(), set[tuple[str, int, int]](), (0, 0)
-        for entry in chain(kept, readable_entries(peer.log, low, here.last)):
-            if isinstance(entry, Gap):
-                raise CorruptLog(entry.text)
+        last = first - 1
+        for last, entry in enumerate(source.forwards(first, here.last), first):
+            if isinstance(entry, Gap) or entry.index != last:
+                raise CorruptLog(f"entry {last} cannot be read")
             digests += digest(entry)
             if entry.kind is EntryKind.COMMAND:
                 steps.update(_steps(entry))
@@ -49,6 +47,7 @@ def outline(directory: Path, shards: int | None) -> Row:
             records = enumerate(player.machine.records(player.view, slice(None)))
         return {
             "first": first,
+            "last": last,
             "replays_from": window.first.index,
             "digests": digests.hex(),
             "last_command": timed[0],
