@@ -15,7 +15,8 @@ from shardkv.ctrler.recovery import OtherRecovery
 from shardkv.errors import Refused
 from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.remote.unfinished import BegunRecovery, Situation, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.recovery.copies import ShardCopy
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.raftlog.types import LogId
+
+if TYPE_CHECKING:
+    from shardkv.ctrler.api import RecoveryRequest
 
 NO_COPY = "no copy: they begin empty"
 _FROM, _MORE, _NAMED = " from ", " more", 20
@@ -79,3 +82,19 @@ def source_of(text: str, shard: int) -> Taken | None:
     if found["empty"]:
         return Taken(is_empty=True)
     return Taken(int(found["gid"]), LogId(int(found["term"]), int(found["index"])))
+
+
+class BegunRecovery(NamedTuple):
+    """The stored request of an unfinished recovery, with its id in hex, and the number of its copies."""
+
+    id: str
+    text: str
+    lost: Sequence[int]
+    targets: Sequence[int]
+    copies: int
+    empty: bool
+
+    @classmethod
+    def of(cls, asked: RecoveryRequest) -> BegunRecovery:
+        """From the controllers' record."""
+        return cls(asked.id.hex(), str(asked), asked.lost, asked.targets, len(asked.sources), asked.empty)

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 from shardkv.places import peer_name
 from shardkv.raftlog.types import ZERO, LogId
-from shardkv.tools.cluster.remote.unfinished import BegunRecovery
+from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.digests import Digests

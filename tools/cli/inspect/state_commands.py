@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -21,16 +21,17 @@ from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand
-from shardkv.tools.inspect.ask.mass_writes import MassWrite
-from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
 from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.ask.scope import is_folder, scope_of
-from shardkv.tools.inspect.judge.key_history import key_history, what_concerns_the_key
 from shardkv.tools.inspect.phrases import STORED_STATE
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
 from shardkv.tools.inspect.times import FORMS
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, is_text, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
+
+if TYPE_CHECKING:
+    from shardkv.tools.inspect.ask.mass_writes import MassWrite
+    from shardkv.tools.inspect.ask.peer_history import KeyHistory
 
 SHORT = 64
 """The most characters of a value in a line of several values."""
@@ -337,6 +338,9 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     (replay session) text; last: present (the stored key) and now (after the committed log), both as of `get`, limits
     [text] damaged mass_writes [{kind (delete load) client keys prefix (hex) groups first_ms last_ms whole command}].
     """
+    from shardkv.tools.inspect.ask.peer_history import Question
+    from shardkv.tools.inspect.judge.key_history import key_history  # which takes long to load
+
     found = key_history(directory, Question(bytes.fromhex(key_hex(key, in_hex)), in_hex, export, shards))
     scope = scope_of([directory])
     if unread := [*scope.aside, *scope.beside]:
@@ -367,6 +371,8 @@ def _undo(write: MassWrite, directory: Path, *, is_last: bool) -> str:
 
 
 def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
+    from shardkv.tools.inspect.judge.key_history import what_concerns_the_key
+
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
     rows = list(what_concerns_the_key(found.operations))
     yield HEADER if rows else "-- no operation on it was found"

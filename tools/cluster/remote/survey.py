@@ -26,7 +26,8 @@ from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group
 from shardkv.tools.cluster.remote.peer_calls import PROBE_S, running, state_word
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_S, Told, told_by
-from shardkv.tools.cluster.remote.unfinished import BegunRecovery, Situation, Step, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, Step, unfinished
+from shardkv.tools.common.recovery_text import BegunRecovery
 
 AGAIN_S = 0.1
 """The first pause between two rounds. Each further one is twice as long, up to half of `PROBE_S`."""

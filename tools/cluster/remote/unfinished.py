@@ -11,32 +11,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shardkv.places import settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
-
-if TYPE_CHECKING:
-    from shardkv.ctrler.api import RecoveryRequest
+from shardkv.tools.common.recovery_text import BegunRecovery
 
 NEW_ADDRESS = "HOST:PORT"
-
-
-class BegunRecovery(NamedTuple):
-    """The stored request of an unfinished recovery, with its id in hex, and the number of its copies."""
-
-    id: str
-    text: str
-    lost: Sequence[int]
-    targets: Sequence[int]
-    copies: int
-    empty: bool
-
-    @classmethod
-    def of(cls, asked: RecoveryRequest) -> BegunRecovery:
-        """From the controllers' record."""
-        return cls(asked.id.hex(), str(asked), asked.lost, asked.targets, len(asked.sources), asked.empty)
 
 
 @dataclass(frozen=True)

@@ -12,14 +12,16 @@ from heapq import merge
 from itertools import combinations, groupby, pairwise, product
 from operator import attrgetter, itemgetter
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines
 from shardkv.tools.inspect.commitment import Commitment, LogShape
-from shardkv.tools.inspect.digests import Digests
-from shardkv.tools.inspect.facts import Disk, Facts
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
+
+if TYPE_CHECKING:
+    from shardkv.tools.inspect.digests import Digests
+    from shardkv.tools.inspect.facts import Disk, Facts
 
 BEFORE, AFTER = 2, 20
 """How many entries before a fork are read, and from it on."""

@@ -45,7 +45,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Membership, Mode
 from shardkv.store.data_file import FAILED_FILE, failed_commit
 from shardkv.store.engine import ReadTxn, StoreError
-from shardkv.tools.cluster.remote.unfinished import BegunRecovery
+from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.inspect.answers import Elected, Move
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.read.directory import OpenPeer, View, open_log
