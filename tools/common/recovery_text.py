@@ -3,6 +3,8 @@
     shards 0, 2 from server-1-0 up to entry 3:17; shard 4 from the backup of 2026-01-02 03:04:05 UTC
 
 **The rule**: these words are on disk, so they never change. A part names at most 20 shards, and a long text is cut off.
+
+`BegunRecovery` is what `status` and `inspect` know of one that has not finished.
 """
 
 from __future__ import annotations

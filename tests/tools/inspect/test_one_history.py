@@ -88,7 +88,11 @@ QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it c
     "verdict": ("verdict {}", "result configuration", None),
     "verify": ("verify {}", "", None),
 }
-COPIES = {"export": "export {0} {1}.x; import {1}.x {1}", "copy": "copy {0} {1}", "repair": "repair {0} {1}"}
+COPIES = {
+    "export": "export {0} {1}.x; import {1}.x {1} --same-cluster",
+    "copy": "copy {0} {1}",
+    "repair": "repair {0} {1}",
+}
 
 
 def test_every_verb_is_asked() -> None:
