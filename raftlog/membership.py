@@ -67,7 +67,16 @@ from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import CoreState, Leader
 from shardkv.raftlog.storage import EMPTY, CorruptLog, append_entries, bootstrap_entry, write_base, write_hard
-from shardkv.raftlog.types import NO_MAJORITY, ZERO, HardState, LogId, Membership, Mode, PeerId, ReplacementRefused
+from shardkv.raftlog.types import (
+    NO_MAJORITY,
+    ZERO,
+    HardState,
+    LogId,
+    Membership,
+    Mode,
+    PeerId,
+    ReplacementRefused,
+)
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
 
@@ -110,8 +119,6 @@ def _unpacked(value: Any) -> dict[PeerId, int]:
 
 # --- a new group: the disk -------------------------------------------------------------------------------------------
 
-
-DISK_ID_BITS = 62
 
 KEY = b"disks"
 """The record in the table meta of log/: [[peer, disk id], ...], of this peer alone or of all members."""

@@ -99,6 +99,7 @@ class Member(NamedTuple):
     incarnation: int
 
 
+DISK_ID_BITS = 62
 GIVEN_UP = (1 << 63) - 1
 """As `Addition.disk`: the learner's last disk is lost, and must not become a voter. No disk has this id."""
 

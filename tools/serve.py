@@ -348,6 +348,7 @@ async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -
 def prepare(arguments: Sequence[str]) -> None:
     """Load what each peer would load for itself (see `shardkv.tools.cluster.fork_server`)."""
     for module in (
+        "shardkv.tools.cluster.cut_file",
         "shardkv.tools.cluster.files.peer_directory",
         "shardkv.tools.cluster.processes",
         "tomllib",

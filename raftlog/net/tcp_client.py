@@ -38,7 +38,6 @@ from shardkv.raftlog.net.base import (
     WrongServer,
     contained,
 )
-from shardkv.raftlog.net.cuts import RULES, is_cut, while_cut
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_HANDSHAKE_BYTES,
@@ -56,7 +55,16 @@ from shardkv.raftlog.net.frames import (
 )
 from shardkv.raftlog.net.life import MOVING, SILENT, Silence
 from shardkv.raftlog.net.resolver import Resolver
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, HandshakeRefused, Outbox, Troubles, dial
+from shardkv.raftlog.net.tcp_link import (
+    CUT_RULES,
+    RECEIVE_BYTES,
+    HandshakeRefused,
+    Outbox,
+    Troubles,
+    dial,
+    is_cut,
+    while_cut,
+)
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
 from shardkv.raftlog.window import note_slow_bytes
 
@@ -161,7 +169,7 @@ class TcpTransport:
             link = self._links.get(to)
             if link is None or link.outbox is None:
                 continue
-            if RULES and is_cut(link.address):
+            if CUT_RULES and is_cut(link.address):
                 link.silence.asked.set()
                 continue
             data = encoded.get(id(message))
@@ -713,7 +721,7 @@ class TcpRpcClient:
                 connection.wake = trio.Event()
                 await connection.wake.wait()
             self.requests_sent += len(batch)
-            if RULES:
+            if CUT_RULES:
                 await while_cut(connection.address)
             await stream.send_all(b"".join(encode_batch(batch, connection.limits, SENT_BYTES)))
 
@@ -721,7 +729,7 @@ class TcpRpcClient:
         why = "the connection was closed"
         try:
             while data := await stream.receive_some(RECEIVE_BYTES):
-                if RULES:
+                if CUT_RULES:
                     await while_cut(connection.address)
                 for number, reply in connection.replies_in(bytes(data), trio.current_time()):
                     connection.answered(number, reply)

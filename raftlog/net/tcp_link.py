@@ -14,8 +14,7 @@ from typing import Final
 import trio
 
 from shardkv.raftlog.net.access import NONCE_BYTES, Token, caller_proof, server_proof, token_id, transcript
-from shardkv.raftlog.net.address import Address
-from shardkv.raftlog.net.cuts import while_cut
+from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
     SENT_BYTES,
@@ -86,6 +85,26 @@ async def receive(stream: Stream, missing: int = 0) -> bytes:
             pass
         except OSError as error:
             raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
+
+
+CUT_LOOK_S = 0.02
+
+CUT_RULES: list[Callable[[str], bool]] = []
+"""They say whether this process is cut off from an address. Only the peers of a test have one, and each applies
+it to the connections that it has dialled."""
+
+
+def is_cut(address: Address | str) -> bool:
+    """Whether nothing may pass between this process and that address now."""
+    if not CUT_RULES:
+        return False
+    return any(rule(address if isinstance(address, str) else address_text(address)) for rule in CUT_RULES)
+
+
+async def while_cut(address: Address | str) -> None:
+    """Wait for the end of a cut. Without one, this is no checkpoint."""
+    while is_cut(address):
+        await trio.sleep(CUT_LOOK_S)
 
 
 async def dial(

@@ -23,11 +23,10 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, unpack_log_id, unpack_membership
-from shardkv.raftlog.membership import DISK_ID_BITS
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.types import NEEDS_UPGRADE, LogId, Membership
+from shardkv.raftlog.types import DISK_ID_BITS, NEEDS_UPGRADE, LogId, Membership
 from shardkv.replies import code_in, reason_in, reply_array
 from shardkv.store.engine import CannotOpen
 

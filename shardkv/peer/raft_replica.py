@@ -37,7 +37,6 @@ from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.membership import (
     ANSWER_S,
-    DISK_ID_BITS,
     DiskWasLost,
     Formation,
     fill_log_forming,
@@ -50,7 +49,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import ConfigAfter
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
-from shardkv.raftlog.types import ZERO, InitialState, LogId, Mode
+from shardkv.raftlog.types import DISK_ID_BITS, ZERO, InitialState, LogId, Mode
 from shardkv.replies import code_in, level_in, reply_array
 from shardkv.shell import command
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.places import RUN_FOLDER, pid_file
-from shardkv.raftlog.net.cuts import RULES
+from shardkv.raftlog.net.tcp_link import CUT_RULES
 from shardkv.tools.cluster.processes import is_locked, take_lock
 
 FILE, LOCK = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
@@ -70,5 +70,5 @@ def obey_cuts(folder: Path, me: str) -> bool:
         return Cuts(isolated, sides).separate(me, names.get(address, address))
 
     if asked := os.access(folder / LOCK, os.R_OK) and is_locked(folder / LOCK):
-        RULES.append(rule)
+        CUT_RULES.append(rule)
     return asked

@@ -23,3 +23,4 @@ async def test_a_killed_controller_finishes_its_change(shardkv_cluster):
             await trio.sleep(0.05)
         assert controller.state().configuration == before.next_configuration
         assert controller.state(before.index) == before
+        assert not controller.starts()[-1].clean
