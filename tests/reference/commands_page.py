@@ -27,7 +27,7 @@ With `--help`, each command also shows examples and the keys of its JSON. `shard
 Most commands end with 130 after Ctrl-C, with 141 if nobody reads their output any more, and with 70 and a traceback
 for a bug. Where a command has other codes or says more, that is below.
 
-`backup`, `restore`, `load` and `check` take `-` for the standard stream. Other file arguments refuse it: write `./-`.
+`backup`, `restore`, `load` and `check` take `-` for the standard stream. For a file of that name, write `./-`.
 
 Many commands have these options. They stand in brackets behind the command, and all its other options below it.
 """

@@ -2,7 +2,8 @@
 a new command needs to do nothing.
 
 * A path may begin with `~`, also in a variable. An empty one is refused.
-* `-` is the standard stream where a file has `allow_dash`, and is refused for any other file. `./-` is always a file.
+* `-` is the standard stream where a file has `allow_dash`, and otherwise refused unless that file exists.
+  `./-` is always a file.
 * At Ctrl-C a command says what goes on (`interruptions`).
 * A number is never `nan`, and that of a group, a shard or a configuration fits into a request.
 * `--dir` on the command line beats SHARDKV_CONNECT.
@@ -66,7 +67,10 @@ class _UserPath(click.Path):
         if value == "":
             self.fail("it is empty", param, ctx)
         if value == "-" and self.file_okay and not self.allow_dash:
-            self.fail("a standard stream cannot be used here; for a file named -, write ./-", param, ctx)
+            if not Path(value).exists():
+                self.fail("a standard stream cannot be used here; for a file named -, write ./-", param, ctx)
+            warn("- is the file of that name here, not a standard stream: write ./-")
+            value = Path(value).absolute()
         if value != "-" and self.allow_dash and Path(value) == Path("-"):  # `Path` drops the ./
             value = Path(value).absolute()
         try:

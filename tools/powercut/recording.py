@@ -196,7 +196,7 @@ def recorded(lines: Iterable[str], root: Path, marks: Path | None = None, before
     for begins, call in calls(lines):
         watcher.take(begins, call)
     watcher.end()
-    return Recording(root.name, tuple(watcher.steps), there, tuple(sorted(watcher.outside)))
+    return Recording(root.name, tuple(watcher.steps), there, tuple(sorted(watcher.outside | watcher.outside_folders)))
 
 
 @dataclass(slots=True)
@@ -243,6 +243,8 @@ class _Watcher:
     def __init__(self, root: str, marks: str | None, first: _Process) -> None:
         self.steps: list[Step] = []
         self.outside: set[str] = set()
+        self.outside_folders: set[str] = set()  # made, or have lost a name that the program has not made
+        self._created: set[str] = set()
         self._root = root
         self._marks = marks
         self._nodes = ROOT
@@ -299,6 +301,19 @@ class _Watcher:
             path = self._path(call)
         if path and not self._is_inside(f"{path}/") and not re.match("/(dev(?!/shm/)|proc|sys)/", path):
             self.outside.add(path)
+        self._note_outside_folder(call)
+
+    def _note_outside_folder(self, call: Call) -> None:
+        name, folder = call.name, ""
+        if name.startswith("mkdir"):
+            self._created.add(folder := self._path(call))
+        elif name.startswith("open") and "O_CREAT" in call.arguments:
+            self._created.add(self._path(call))
+        elif name.startswith(("unlink", "rmdir", "rename")):
+            path = self._path(call)
+            folder = "" if path in self._created or path in self.outside else path.rpartition("/")[0]
+        if folder and not self._is_inside(f"{folder}/"):
+            self.outside_folders.add(folder)
 
     def end(self) -> None:
         """The program has ended. Some programs make a symbolic link only to see whether that works."""

@@ -39,6 +39,8 @@ class Forks:
 
     folder: Path
     timeout_s: float
+    has_killed_children: bool = False
+    """Whether a process that a recorded function had started still ran when the function returned."""
 
     def run(self, function: Callable[[], object]) -> Any:
         """Without strace."""
@@ -94,6 +96,7 @@ class Forks:
             os.set_blocking(said.fileno(), False)
             go.write(b"!")
             outcome = self._wait(pid, results, watch)
+            self.has_killed_children |= any(map(_may_write, {*_signal_tracees(strace, signal.SIGSTOP)} - {pid}))
             _stop_tracees(strace)
             watch()
             return outcome
@@ -218,6 +221,13 @@ def _signal_tracees(strace: int, number: int) -> list[int]:
     for pid in found:
         _signal(pid, number)
     return found
+
+
+def _may_write(pid: int) -> bool:
+    """The resource tracker of `multiprocessing` cannot be waited for."""
+    with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb", 0) as file:
+        return b"\nState:\tZ" not in _status(f"/proc/{pid}") and b".resource_tracker" not in file.read(4096)
+    return False
 
 
 def _stop_tracees(strace: int) -> None:

@@ -117,6 +117,8 @@ class Trial:
             raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE}")
         (changed, is_busy), end = self._record(self._program, self.before, Owed(), "setup or the action")
         self._gaps.update(["what threads do after the action returns (join them in it)"] * is_busy)
+        if self.forks.has_killed_children:
+            self._gaps.add("what child processes do after the action returns (wait for them in it)")
         if not end.has_changed:
             raise refusal(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         self._real.append(read_tree(self.forks.folder))

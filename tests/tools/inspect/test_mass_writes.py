@@ -53,7 +53,9 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
     with in_this_process():
         found = mass_write(KEYS[-1])
         assert [found[name] for name in ("kind", "keys", "groups", "whole")] == [kind, 60, [1, 2], True]
-        code, out, said = run(*shlex.split(run("history", tmp_path, KEYS[-1])[1].splitlines()[-1])[2:-2])
+        scan, saving = run("history", tmp_path, KEYS[-1])[1].splitlines()[-1].split(" > ")
+        assert saving == "before.part && mv before.part before.jsonl"
+        code, out, said = run(*shlex.split(scan)[2:])
         assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS, "good")
         assert code == 0 and "middle" not in said
         files = [line.split()[-1] for line in run("history", tmp_path, KEYS[30])[1].splitlines() if "--at" in line]

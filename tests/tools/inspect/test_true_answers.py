@@ -74,6 +74,11 @@ def test_only_a_leader_steps_down(tmp_path: Path) -> None:
     assert "stops asking for votes" in found[2]["text"] and "steps down" in found[5]["text"]
 
 
+def test_a_new_peer_that_catches_up_has_lost_nothing(tmp_path: Path) -> None:
+    found = rows("timeline", Made(0, journal=[note(0, "recovered", 2), note(1, "stop", 2)]).write(tmp_path))
+    assert "caught up" in found[1]["text"] and "lost" not in found[1]["text"]
+
+
 def test_json_has_whole_keys_and_values(tmp_path: Path) -> None:
     key, text, binary = "k" * 200, b"0123456789" * 20, b"\xff" * 200
     directory = peer_with(tmp_path, p.Put(key.encode(), text), p.Transact((), (p.SetStep(key.encode(), binary),)))

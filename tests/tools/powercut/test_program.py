@@ -91,6 +91,11 @@ class TestWithStrace:
         assert code == 0 and "(incomplete): none is wrong" in output, output
         assert f"not tried: the loss of '{folder}/b', '{folder}/document', which" in output
 
+    @pytest.mark.parametrize("change", ["rm document", "mv document a; rm a", "mkdir a b; rmdir b"])
+    def test_a_folder_that_changes_outside_of_the_copy_is_named(self, folder: Path, change: str) -> None:
+        output = run(folder, "--check", "true", "--", "sh", "-c", f'echo >log; cd "$0"; {change}', str(folder))[1]
+        assert f"not tried: the loss of '{folder / 'a' if 'mkdir' in change else folder}', which" in output
+
     def test_what_cannot_be_tried_is_told_in_a_line(self, folder: Path) -> None:
         for check, program, code, text in (
             ("false", f"{PYTHON} save.py sync", 2, "without a power cut"),

@@ -355,6 +355,15 @@ def test_a_thread_that_has_work_left_is_not_tried(sweep):
         assert "not tried" not in sweep(*usual(save), runs=1)
 
 
+@pytest.mark.parametrize("runs_on", [False, True])
+def test_a_child_process_that_still_runs_is_not_tried(sweep, runs_on):
+    script = ": >f" + "; (sleep 300; : >g) &" * runs_on
+    summary = sweep(
+        None, lambda: subprocess.check_call(["sh", "-c", script]), lambda: Path("f").open("a").close(), runs=1
+    )
+    assert ("not tried: what child processes do" in summary) == runs_on
+
+
 def test_swapped_arguments_of_the_check_are_an_error(sweep):
     with pytest.raises(TypeError, match="wrong order"):
         sweep(None, lambda acknowledge: (acknowledge(1), bad(NEW)), lambda acked, returned: bool(read()), runs=1)

@@ -367,7 +367,8 @@ def _undo(write: MassWrite, directory: Path, *, is_last: bool) -> str:
     in_hex = not is_text(prefix := bytes.fromhex(write.prefix))
     shown = write.prefix if in_hex else prefix.decode()
     scan = command("shardkv inspect scan", directory, at=write.before, prefix=shown or None, hex=in_hex, json=True)
-    return f"{scan} > before.jsonl" if is_last else f"{scan} > before-{write.first_ms}.jsonl"
+    name = "before" if is_last else f"before-{write.first_ms}"
+    return f"{scan} > {name}.part && mv {name}.part {name}.jsonl"  # a rerun fails once the past has expired
 
 
 def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
