@@ -82,7 +82,7 @@ async def test_a_stop_is_orderly_a_kill_is_not_and_a_power_cut_is_silent(shardkv
     def is_silent():
         if isinstance(cluster, SimCluster):
             return not cluster._world._machine(A).up
-        monkeypatch.setattr(cut_file, "RULES", rules := [])
+        monkeypatch.setattr(cut_file, "CUT_RULES", rules := [])
         assert cut_file.obey_cuts(cluster.folder, "server-0-0")
         return rules[0](cluster.addresses()[A])
 
@@ -177,7 +177,7 @@ def test_cuts_of_a_test_that_is_gone_are_not_obeyed(tmp_path):
     cuts.write(cut_file.Cuts([A]), {})
     shutil.copytree(tmp_path / "tested", tmp_path / "left")
     cuts.close()
-    assert not cut_file.obey_cuts(tmp_path / "left", A) and not cut_file.RULES
+    assert not cut_file.obey_cuts(tmp_path / "left", A) and not cut_file.CUT_RULES
 
 
 async def test_real_peers_refuse_what_they_cannot_do(tmp_path, autojump_clock):
