@@ -6,6 +6,8 @@ import json
 import re
 import shlex
 import shutil
+import subprocess
+import sys
 import time
 from collections import Counter
 from datetime import UTC, datetime
@@ -277,10 +279,10 @@ def test_the_recipe_undoes_a_mass_delete_and_an_overwrite_in_a_running_cluster(u
         kv.put("u/lock", holder, ttl=600)  # as if it were still held
         assert call("delete", "--prefix", "u/", "--dir", folder).exit_code == 0
         kv.put_many({"u/t": b"bad", "u/later": b"stays"}, check=True)
-        _, *words, _, _ = shlex.split(call("inspect", "history", folder, "u/99").stdout.splitlines()[-1])
-        done, at = call(*words), words[words.index("--at") + 1]
-        assert done.exit_code == 0 and "u/lock" in done.stdout, done.stderr
-        file.write_text(done.stdout)
+        words = shlex.split(pasted := call("inspect", "history", folder, "u/99").stdout.splitlines()[-1])
+        at = words[words.index("--at") + 1]
+        subprocess.run(["sh", "-c", f"{shlex.quote(sys.executable)} -m {pasted}"], cwd=tmp_path, check=True)
+        assert "u/lock" in file.read_text()
         load = "load", file, "--skip-locks", "--dir", folder
         assert "u/t" in call(*load, "--dry-run").stdout and call(*load).exit_code == 0
         assert {row.key: row.value for row in kv.scan(prefix="u/")} == values | {b"u/later": b"stays"}
