@@ -97,13 +97,13 @@ def test_it_leads_from_an_empty_folder_to_the_demo_and_its_three_examples(tmp_pa
 
 
 def test_its_figures_are_those_of_the_pages_that_it_links() -> None:
-    section = (ROOT / "README.md").read_text().partition("\nMeasured on ")[2].partition("\n## ")[0]
-    claims = section.split("\n* ")[1:]
+    section = (ROOT / "README.md").read_text().partition("\n[Measured](")[2].partition("\n## ")[0]
+    measured = (ROOT / section.partition("#")[0]).read_text()
+    claims = [line for line in section.splitlines() if line.startswith(("| ", "When "))][1:]
     assert len(claims) == 4
     for claim in claims:
-        (link,) = re.findall(r"\]\(([^)#]+)[^)]*\)", claim)
-        figures = re.findall(r"\d[\d,.]*\d", re.sub(r"\]\([^)]*\)", "", claim))
-        assert figures and set(figures) <= set(re.findall(r"\d[\d,.]*\d", (ROOT / link).read_text())), claim
+        figures = re.findall(r"\d[\d,.]*\d", claim)
+        assert figures and set(figures) <= set(re.findall(r"\d[\d,.]*\d", measured)), claim
 
 
 def test_the_picture_of_the_demo_is_a_run_that_passed_and_loads_nothing() -> None:

@@ -159,20 +159,24 @@ def headlines(page: str) -> str:
     rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in as_printed(python).splitlines()]
     found = {(source, call, beside): (rate, spread) for source, call, rate, beside, _, _, spread in rows}
 
-    def claim(source: str, beside: str) -> str:
-        (puts, put_range), (gets, get_range) = found[source, "put", beside], found[source, "get", beside]
-        link = f"[{puts} puts or {gets} gets a second]({PERFORMANCE}#from-a-python-program)"
-        return f"{link}: {put_range} and {get_range} times {beside}"
+    def row(title: str, source: str, beside: str) -> str:
+        cells = [
+            f"{rate} | {spread} times {beside}" for rate, spread in (found[source, call, beside] for call in calls)
+        ]
+        return f"| {title} | {' | '.join(cells)} |\n"
 
+    calls = ("put", "get")
     versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
     (cores,) = re.findall(r"(\d+) cores", block("machine", page))
     (pause,) = re.findall(r"\| is killed \| median (\d+ ms)", pauses)
     return (
-        f"Measured on {cores} cores with version {versions}, three peers in a group, and every write synced:\n\n"
-        f"* From asyncio, 64 tasks do {claim('asyncio, 64 tasks', 'etcd')} through aetcd.\n"
-        f"* One task does {claim('asyncio, one task', 'etcd')}.\n"
-        f"* Embedded in your process, it does {claim('a folder', 'SQLite')}.\n"
-        f"* When a leader is killed, [writes pause]({PERFORMANCE}#recovery) for {pause} (the median)."
+        f"[Measured]({PERFORMANCE}#from-a-python-program) on {cores} cores with version {versions}, three peers in a group, "
+        "and every write synced. etcd is called through aetcd.\n\n"
+        "| client | puts/s | ratio | gets/s | ratio |\n|---|--:|---|--:|---|\n"
+        f"{row('64 asyncio tasks', 'asyncio, 64 tasks', 'etcd')}"
+        f"{row('one asyncio task', 'asyncio, one task', 'etcd')}"
+        f"{row('embedded store', 'a folder', 'SQLite')}\n"
+        f"When a leader is killed, [writes pause]({PERFORMANCE}#recovery) for {pause} (the median)."
     )
 
 
