@@ -157,14 +157,15 @@ test-release: ## Everything that a release must pass: .ci/run, the newest packag
 
 build/api/api.md: setup
 	@$(call aside,docs,-c $(PINS) $(DOCS_EXTRA))
-	@rm -f $@
+	@rm -rf build/api
 	$(SPHINX) -b markdown docs/api build/api
 
-api: build/api/api.md ## Write docs/reference/api.md anew from the docstrings
-	cp $< docs/reference/api.md
+api: build/api/api.md ## Write docs/reference/api*.md anew from the docstrings
+	cp build/api/api*.md docs/reference
 
-docs: build/api/api.md ## Check that docs/reference/api.md is up to date, and build all pages as a site: build/docs/index.html
-	@diff docs/reference/api.md $< || { echo 'docs/reference/api.md is stale: run `make api`, and commit the page' >&2; exit 1; }
+docs: build/api/api.md ## Check that docs/reference/api*.md are up to date, and build all pages as a site: build/docs/index.html
+	@for page in build/api/api*.md; do diff docs/reference/$${page##*/} $$page || \
+		{ echo 'the API pages are stale: run `make api`, and commit them' >&2; exit 1; }; done
 	$(SPHINX) -c docs . build/docs
 
 check: lint types test smoke scenarios simulate ## Lint, types, tests, scenarios and some seeds

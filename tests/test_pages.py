@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import cache
 from itertools import islice
 from pathlib import Path
 
@@ -20,7 +22,7 @@ import shardkv
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
-from tests.reference.pages import api_section
+from tests.reference.pages import api_source
 from tests.support.pages import ROOT, SAVED, Shell, commands, parse
 
 PAGES = {page.name: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").rglob("*.md"))}
@@ -169,14 +171,16 @@ def test_every_link_leads_somewhere(page: Path) -> None:
         assert not section or section in anchors(target), f"{target.name} has no section #{section}"
 
 
+@cache
 def anchors(page: Path) -> set[str]:
-    """The names of a page's sections, as GitHub makes them."""
+    """The names of a page's sections, as GitHub makes them. It numbers equal ones."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    names = Counter(re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings)
+    return {f"{name}-{number}" if number else name for name, count in names.items() for number in range(count)}
 
 
 def test_the_api_page_has_every_name_of_the_client() -> None:
-    named = re.findall(r"^\.\. auto\w+:: (\w+)(?:\(\))?$", api_section("The client"), re.MULTILINE)
+    named = re.findall(r"^\.\. auto\w+:: (\w+)(?:\(\))?$", api_source("client"), re.MULTILINE)
     assert sorted(named) == shardkv.__all__
 
 

@@ -1,8 +1,13 @@
-"""Sphinx makes docs/reference/api.md from the docstrings that api.rst lists: `make api`."""
+"""Sphinx makes docs/reference/api*.md from the docstrings that the pages in this folder list: `make api`."""
 
 from __future__ import annotations
 
+import inspect
 import re
+import sys
+from collections import Counter
+from dataclasses import is_dataclass
+from pathlib import Path
 from typing import Any
 
 from docutils import nodes
@@ -24,11 +29,18 @@ def skip_field(_app: Sphinx, _what: str, _name: str, value: object, skip: bool, 
     return skip or str(value.__doc__).startswith("Alias for field number") or None
 
 
-def shorten(
-    _app: Sphinx, _what: str, _name: str, _value: object, _options: object, signature: Any, returns: Any
-) -> Any:
-    """Hide names that mean "not given", and the arguments of a protocol."""
-    return signature and re.sub(r"= _[A-Z]+", "= ...", signature).replace("(*args, **kwargs)", ""), returns
+def shorten(_app: Sphinx, _what: str, _name: str, value: Any, _options: object, signature: Any, returns: Any) -> Any:
+    """Show the values of defaults. Hide names that mean "not given", and the arguments of a protocol."""
+
+    def default(found: re.Match[str]) -> str:
+        if found[2].startswith("_") or found[2] == "NOT_TOLD":
+            return f"{found[1]}..."
+        constant = getattr(sys.modules[inspect.unwrap(value).__module__], found[2])
+        usual = is_dataclass(constant) and constant == type(constant)()
+        return found[1] + (f"{type(constant).__name__}()" if usual else repr(constant))
+
+    constants = r"(= ?)(?:NotTold\.)?([A-Z_]{2,})\b"
+    return signature and re.sub(constants, default, signature).replace("(*args, **kwargs)", ""), returns
 
 
 def plain(_app: Sphinx, page: nodes.document) -> None:
@@ -37,8 +49,53 @@ def plain(_app: Sphinx, page: nodes.document) -> None:
         node.parent.replace(node, node.children)
 
 
+HEADING = re.compile(r"(#{2,4}) ((?:\*[a-z ]+\* )*([\w.\\]+).*)")
+
+
+def with_contents(page: str) -> str:
+    """Head each entry by its name instead of its signature, so that a link can lead to it, and list the entries."""
+    title, *lines = page.splitlines()
+    body: list[str] = []
+    contents: list[list[str]] = []
+    anchors: Counter[str] = Counter()
+    owner = last = ""
+
+    def link(heading: str) -> str:
+        """By GitHub's rule, which numbers equal anchors: `Lock.held` and `LockHeld`."""
+        anchor = re.sub(r"[^\w ]", "", heading.lower()).replace(" ", "-")
+        anchors[anchor] += 1
+        return f"[{heading}](#{anchor}{f'-{anchors[anchor] - 1}' if anchors[anchor] > 1 else ''})"
+
+    for line in lines:
+        found = HEADING.fullmatch(line)
+        if not found:
+            body.append(line)
+        elif found[1] == "##":
+            contents.append([link(found[2])])
+            body.append(line)
+        else:
+            name = re.sub(r"^shardkv\.((?!txn\.)[a-z_]+\.)*", "", found[3])
+            is_member = found[1] == "####" and "." not in name
+            owner, name = (owner, f"{owner}.{name}") if is_member else (name, name)
+            if name != last:  # an overload has no heading
+                entry = link(name)
+                contents[-1] += [] if is_member else [entry]
+                body += [f"{'####' if is_member else '###'} {name}", ""]
+            body.append(found[2])
+            last = name
+    listed = [f"* **{section}**: {', '.join(entries)}" for section, *entries in contents]
+    return "\n".join([title, "", *listed, *body, ""])
+
+
+def add_contents(app: Sphinx, error: Exception | None) -> None:
+    """Rewrite the finished pages."""
+    for page in Path(app.outdir).glob("api-*.md") if error is None else ():
+        page.write_text(with_contents(page.read_text(encoding="utf-8")), encoding="utf-8")
+
+
 def setup(app: Sphinx) -> None:
     """Called by Sphinx."""
     app.connect("autodoc-skip-member", skip_field)
     app.connect("autodoc-process-signature", shorten)
     app.connect("doctree-read", plain)
+    app.connect("build-finished", add_contents)

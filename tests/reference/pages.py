@@ -18,10 +18,9 @@ def section(page: str, heading: str) -> str:
     return re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
 
 
-def api_section(heading: str) -> str:
-    """What docs/reference/api.md is made of under this heading. `make docs` checks that the page is up to date."""
-    _, *parts = re.split(r"^(.+)\n-+\n", (ROOT / "docs/api/api.rst").read_text(encoding="utf-8"), flags=re.MULTILINE)
-    return parts[parts.index(heading) + 1]
+def api_source(subject: str) -> str:
+    """What docs/reference/api-SUBJECT.md is made of. `make docs` checks that the page is up to date."""
+    return (ROOT / f"docs/api/api-{subject}.rst").read_text(encoding="utf-8")
 
 
 def rows(page: str, heading: str) -> list[list[str]]:

@@ -36,7 +36,7 @@ from shardkv.tools.pytest_plugin.items import without_seed
 from shardkv.tools.pytest_plugin.options import seed_range
 from shardkv.tools.sim.faults import FAULTS
 from shardkv.tools.sim.watch import Watch
-from tests.reference.pages import api_section
+from tests.reference.pages import api_source
 from tests.tools.installed import CHECKOUT, Install
 
 PAGE = (CHECKOUT / "docs/testing/testing-with-shardkv.md").read_text(encoding="utf-8")
@@ -112,8 +112,8 @@ def test_a_request_that_a_bug_has_failed_fails_the_test_of_its_cluster(tmp_path:
 def test_the_page_has_all_names() -> None:
     documented = set(re.findall(r"\w+", shardkv.testing.__doc__ or ""))
     assert set(shardkv.testing.__all__) <= documented
-    api = api_section("Tests")
-    assert sorted(re.findall(r"^\.\. auto(?!method)\w+:: (\w+)", api, re.MULTILINE)) == sorted(shardkv.testing.__all__)
+    named = re.findall(r"^\.\. auto(?!method|module)\w+:: (\w+)", api_source("tests"), re.MULTILINE)
+    assert sorted(named) == sorted(shardkv.testing.__all__)
     counter = next(program for file, program, *_ in STEP.findall(PAGE) if file == "counter.py")
     assert counter in (EXAMPLES / "counter/counter.py").read_text()
 
