@@ -42,7 +42,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # How many tests at a time. Those with real processes keep to one of the workers, and mostly wait.
 WORKERS ?= 3
 
-# More options for pytest, or for `make compare` and `make figures`: make test ARGS="-k leader -x"
+# More options for pytest, or for `make mistakes`, `compare` and `figures`: make test ARGS="-k leader -x"
 ARGS ?=
 
 # Which tests `make test` runs. `make test-processes`, `test-virtual` and `test-rest` share all others that are not `long`.
@@ -72,7 +72,7 @@ COMPILED := store raftlog shardkv
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-processes test-virtual test-rest test-slow test-tools test-system \
 	pins new-python test-new-python test-unpinned \
-	test-release api docs check lint types smoke simulate scenarios mutants chaos compare figures format clean
+	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants chaos compare figures format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -188,6 +188,15 @@ simulate: setup ## Run a fixed set of seeds, hunt three planted bugs, and run ne
 
 scenarios: setup ## Run the labs' tests by name, all of them in all variants
 	$(PY) -m tests.scenarios --match "$(SCENARIOS)"
+
+coverage: setup pure ## Print which branches of raftlog, ctrler and shardkv/machine `make test` misses
+	@rm -f build/coverage/data* $(if $(ARGS),,build/coverage/reach.json)
+	$(PY) -m pytest -p tests.mistakes.recording -m "$(TESTS)" -n $(WORKERS) --dist loadgroup \
+		--cpu-times=build/coverage/times.tsv $(ARGS)
+	@$(PY) -m tests.mistakes.reach
+
+mistakes: setup pure ## Try random mistakes in those folders, after `make coverage`; ARGS="--since main" for a change
+	$(PY) -m tests.mistakes $(ARGS)
 
 mutants: setup ## Plant every known bug in turn, and renew the table of which seeds find it (half an hour)
 	$(PY) -m tests.mutants --table

@@ -1,0 +1,1 @@
+"""What the tests reach of the main path, and which random mistakes they notice there."""
