@@ -24,7 +24,7 @@ other effects:
 5. **Only durable entries are applied**, up to min(`commit`, `stable`), and none while the current term is not
    durable. So after a crash the state is never ahead of the log.
 6. **A slow disk does not lead.** If a save takes longer than `storage_slow_s`, a leader hands over to a peer with a
-   faster disk. If it takes longer than `storage_stall_s`, the node exits.
+   faster disk. If it takes longer than `storage_stall_s`, the node exits. A wait for space does not count.
 7. **The node may finish a save at once.** It then calls `saved()` before anything else. No other rule changes.
 """
 
@@ -410,6 +410,12 @@ class RaftCore:
         self._release(now)
         if isinstance(state.role, Leader):
             leadership.maybe_commit(state, state.role)
+
+    def save_waits(self, now: float) -> None:
+        """The save has not begun, because the disk has no space for it. So far it is neither slow nor stalled."""
+        self.state.at(now)
+        if self.state.durability.in_flight_since is not None:
+            self.state.durability.in_flight_since = now
 
     def _release(self, now: float) -> None:
         state = self.state

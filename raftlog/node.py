@@ -51,6 +51,7 @@ from shardkv.raftlog.messages import (
     SnapshotReply,
     SnapshotSpace,
     StateHash,
+    TransferNow,
 )
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.reads import NodeReads
@@ -350,6 +351,8 @@ class Node:
             if not membership.has_removed(envelope.sender):
                 if type(envelope.message) is StateHash:
                     self.comparison.compare(envelope.sender, envelope.message.at, envelope.message.state_hash)
+                elif type(envelope.message) is TransferNow and self.log.missing_bytes():
+                    pass  # its new term would depose a leader that can still serve gets, and it might not save its vote
                 elif type(envelope.message) is not AppendEntries or self._keeps_up():
                     self._inbox.append(envelope)
         self.wake()
@@ -625,6 +628,8 @@ class Node:
         if timed and not self._inbox:
             now = self.clock()
             if now >= core.deadline():
+                if self.log.waits_for_space:
+                    core.save_waits(now)
                 if self.is_blocked():
                     self._pass_on(now)
                 core.on_time(now)
@@ -645,7 +650,8 @@ class Node:
 
     def is_blocked(self) -> bool:
         """This peer can take no writes, because too much waits for a flush that takes long."""
-        return self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
+        slow = self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
+        return slow and not self.rsm.writer.waits_for_space
 
     def _pass_on(self, now: float) -> None:
         """Hand over to the voter with the next number. Nobody knows how fast another peer's state/ is, so the lead goes
@@ -691,16 +697,28 @@ class Node:
         return most
 
     def _refuse_growing(self) -> None:
-        """While space is short, refuse operations that need more, also those that have waited here."""
-        if not self.is_leader() or not self.core.short_of_space():
+        """While space is short, refuse operations that need more, also those that have waited here. If it is gone, refuse
+        all."""
+        if not self.is_leader() or not ((gone := self.is_out_of_space()) or self.core.short_of_space()):
             return
         submitted, self._submitted, self._submitted_bytes = self._submitted, [], 0
         for operation, done in submitted:
-            if self.rsm.machine.grows(operation.command):
+            if gone or self.rsm.machine.grows(operation.command):
                 done(NotTaken(Shortage.NO_SPACE))
             else:
                 self._submitted.append((operation, done))
                 self._submitted_bytes += submitted_size(operation)
+
+    def is_out_of_space(self) -> bool:
+        """This leader can take no operation at all: its reserve is used up, or an entry has long waited for a majority that
+        is short of space. Followers say only that they are short, not whether they can still save."""
+        if self.log.missing_bytes() or self.rsm.writer.missing_bytes():
+            return True
+        state = self.core.state
+        if state.commit == state.log.last.index or not self.core.short_of_space():
+            return False
+        (waiting,) = state.log.slice(state.commit + 1, state.commit + 1, 0)
+        return 0 < waiting.time_ms < self.time_ms() - 2000 * state.config.storage_slow_s
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
         """The data of an entry that is proposed now. The level may have changed since the operations were submitted."""

@@ -436,7 +436,7 @@ class Maintenance:
             self.due = now + limits.flush_idle_s
         over = node.core.state.log.bytes > limits.log_bytes and rsm.flushing is None
         if rsm.overlay.size_bytes > limits.flush_bytes or now >= self.due or (over and rsm.pending):
-            if rsm.flushing is None:
+            if rsm.flushing is None and not rsm.writer.missing_bytes():
                 rsm.background_step()
             self._flush()
             self.due = now + (BACKGROUND_S if rsm.background_due else limits.flush_idle_s)

@@ -185,7 +185,17 @@ class Writer(Protocol):
 
     @property
     def finished(self) -> int:
-        """How many jobs are finished. If this does not grow while the writer is busy, the disk hangs."""
+        """How many jobs are finished, and how often one has looked for disk space in vain. If this does not grow while the
+        writer is busy, the disk hangs."""
+        ...
+
+    @property
+    def waits_for_space(self) -> bool:
+        """The present job waits, before its commit, until the disk has space for it. That is no stall."""
+        ...
+
+    def missing_bytes(self) -> int:
+        """How much disk space must be freed before the writer should get new work, even deletes; 0 if none."""
         ...
 
     def submit(
@@ -198,7 +208,7 @@ class Writer(Protocol):
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
     ) -> None:
         """Submit a short job, which the writer may run on the event loop's thread. Call `commit_inline` afterwards,
-        before the loop goes on."""
+        before the loop goes on. If the disk lacks space, the job's transaction is aborted, and it runs again later."""
         ...
 
     def commit_inline(self) -> bool:
@@ -211,7 +221,7 @@ class Writer(Protocol):
         ...
 
     async def drain(self) -> None:
-        """Wait until all jobs so far are done, or until the writer is fenced."""
+        """Wait until all jobs so far are done, or until the writer is fenced or waits for space."""
         ...
 
     def close(self) -> None:

@@ -23,6 +23,7 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +75,7 @@ COPY = "shrink.mdb"
 SHRINK = durable_step("shrink", "the file is replaced by a copy without free pages")
 
 _SHORT_BYTES = 2048  # a record with so much payload fits into one page
+_ROW_BYTES = 16  # what a row takes in its page, beside key and payload
 _DAMAGE = (lmdb.CorruptedError, lmdb.InvalidError, lmdb.PageNotFoundError, lmdb.PanicError)
 _open: dict[Path, LmdbEngine] = {}  # for writing. A forked process also finds what its parent had open
 _INHERITED_CLOSE_S = 5.0
@@ -195,11 +197,12 @@ class _Txn:
 
 
 class _WriteTxn(_Txn):
-    __slots__ = ("_long",)
+    __slots__ = ("_long", "changes", "new_bytes")
 
     def __init__(self, txn: Any, dbs: dict[str, Any]) -> None:
         super().__init__(txn, dbs)
         self._long: set[tuple[str, bytes]] = set()  # the records that this transaction may have given several pages
+        self.changes = self.new_bytes = 0  # see `LmdbEngine.written`
 
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
         """See `WriteTxn.put`."""
@@ -208,8 +211,12 @@ class _WriteTxn(_Txn):
             raise bad_key(table, key)
         if self._long and not append and (table, key) in self._long:
             self._txn.delete(key, db=db)  # LMDB would keep all its pages, and `verify_pages` take that for damage
-        if len(payload) > _SHORT_BYTES:
+        if (size := len(payload)) > _SHORT_BYTES:
             self._long.add((table, key))
+            self.new_bytes += size + 2 * _SHORT_BYTES
+        else:
+            self.new_bytes += 2 * (size + len(key) + _ROW_BYTES)
+        self.changes += not append
         if not self._txn.put(key, seal(table, key, payload), append=append, db=db):
             raise StoreError(f"append to {table!r}: key {key.hex()} is not above the last one")
 
@@ -220,6 +227,8 @@ class _WriteTxn(_Txn):
             for key, payload in rows:  # with long records, the calls are a small part of the cost
                 self.put(table, key, payload, append=append)
             return
+        self.new_bytes += 2 * (sum(map(len, chain.from_iterable(rows))) + len(rows) * _ROW_BYTES)
+        self.changes += 1 if append else len(rows)
         with self._txn.cursor(db) as cursor:
             _, added = cursor.putmulti(seal_records(table, rows), append=append)
         if added != len(rows):
@@ -228,6 +237,7 @@ class _WriteTxn(_Txn):
     def delete(self, table: str, key: bytes) -> bool:
         """See `WriteTxn.delete`."""
         db = self._db(table)
+        self.changes += 1
         return 0 < len(key) <= MAX_KEY_BYTES and bool(self._txn.delete(key, db=db))
 
     def delete_range(self, table: str, start: bytes, stop: bytes | None, *, limit: int | None = None) -> int:
@@ -240,6 +250,7 @@ class _WriteTxn(_Txn):
                     break
                 found = cursor.delete() and bool(cursor.key())  # the cursor is at the next key now
                 count += 1
+            self.changes += 2  # the pages between the two ends are only freed
             return count
 
 
@@ -457,12 +468,23 @@ class LmdbEngine:
 
     def _missing_length(self) -> int:
         """The full length of the file if it is shorter, otherwise 0. Raises `OSError`."""
-        needed: int = (self._env.info()["last_pgno"] + 1) * self._page_size_bytes
+        needed = self.used_bytes()
         if needed > self._size_bytes:
             if (self.path / DATA_FILE).stat().st_size < needed:
                 return needed
             self._size_bytes = needed
         return 0
+
+    def used_bytes(self) -> int:
+        """`EngineInfo.used_bytes`, cheaply."""
+        pages: int = self._env.info()["last_pgno"] + 1
+        return pages * self._page_size_bytes
+
+    def written(self, txn: WriteTxn) -> tuple[int, int]:
+        """Two estimates of the bytes that this open transaction will write: for its new rows, in pages that may be half
+        empty, and for a copy of a leaf and its parent for each changed row."""
+        assert isinstance(txn, _WriteTxn)
+        return txn.new_bytes, 2 * txn.changes * self._page_size_bytes
 
     def info(self) -> EngineInfo:
         """See `Engine.info`. Pages of tables that are not open here count as free."""

@@ -1,8 +1,8 @@
 """Free space: a peer must stop accepting writes before it can no longer delete.
 
-Even a delete needs space. So there is a *reserve*, on the disk and in LMDB's map. If less than the reserve is free,
-the alarm begins: the peer refuses writes that need space, and accepts deletes. The alarm ends when a little more than
-the reserve is free.
+Even a delete needs space. So if little is free, on the disk or in LMDB's map, the alarm begins: the peer refuses writes
+that need space, and accepts deletes. The alarm ends when a little more is free than at its beginning. Other programs can
+take the rest of the disk; then a database still has what it owns (`shardkv.store.reserve`).
 
 LMDB reuses the pages of deleted data, but does not give them back to the disk. So free pages in state/ do not help
 log/ or other programs. If the disk is short of space and a database has many free pages, its file is shrunk
@@ -11,27 +11,22 @@ log/ or other programs. If the disk is short of space and a database has many fr
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from shardkv.store.directory import inheriting_owner
 from shardkv.store.engine import Engine
 from shardkv.store.map_size import SETTING
 
 MAP_RESERVE_BYTES = 64 << 20
 """The alarm begins if less of the map is free."""
 DISK_RESERVE_BYTES = 64 << 20
-"""The alarm begins if less of the disk is free; for a large database, up to twice as much. The ballast comes on top."""
+"""The alarm begins if less of the disk is free; for a large database, up to twice as much."""
 SHRINK_BYTES = 16 << 20
 """Shrinking must give back at least this much."""
-BALLAST_BYTES = 16 << 20
-"""The size of a file that only takes space. If the disk is completely full, delete this file by hand to start again."""
-BALLAST_FILE = "ballast"
 ALARM_ENDS = 1.25
-"""The alarm ends when this many reserves are free."""
+"""The alarm ends when this many times as much is free."""
 DISK_ENOUGH_BYTES = int(ALARM_ENDS * DISK_RESERVE_BYTES)
 """With so much free space on the disk, nothing is shrunk."""
 COPY_SPARE_BYTES = 4 << 20
@@ -41,12 +36,14 @@ COPY_SPARE_BYTES = 4 << 20
 @dataclass(frozen=True, slots=True)
 class Space:
     """The free space of a database, in bytes, and whether it is too little. `freed_bytes` of it are free pages inside
-    the file."""
+    the file. `wanted_bytes` more on the disk would end its alarm there, and `live_bytes` are the pages with data."""
 
     map_free_bytes: int
     disk_free_bytes: int
     alarm: bool
     freed_bytes: int = 0
+    wanted_bytes: int = 0
+    live_bytes: int = 0
 
 
 def disk_free(path: Path) -> int:
@@ -62,46 +59,24 @@ def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHR
     return disk_free_bytes < DISK_ENOUGH_BYTES and freed >= least_bytes and copy + COPY_SPARE_BYTES <= disk_free_bytes
 
 
-def shortage(spaces: Sequence[Space]) -> str:
-    """A message for the operator: how much space is left and what to do. "" if no database has an alarm."""
-    short = [space for space in spaces if space.alarm]
-    if not short:
+def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
+    """A message for the operator: how much space must be freed, and how. "" if there is enough. The last of `spaces` is
+    that of the keys. `missing_bytes` is what the writers lack for any work (`Writer.missing_bytes`)."""
+    if not missing_bytes and not any(space.alarm for space in spaces):
         return ""
     disk = min(space.disk_free_bytes - space.freed_bytes for space in spaces)
     room = min(space.map_free_bytes for space in spaces)
-    if room < disk:
+    wanted = max(space.wanted_bytes for space in spaces) + missing_bytes
+    advice = f"its disk has {disk >> 20} MiB left; free at least {-(-wanted >> 20)} MiB there"
+    if missing_bytes:
+        return f"out of space, not even deletes are accepted: {advice}"
+    if room < disk or not wanted:
         left = f"its map has {room >> 20} MiB left"
         return f"short of space, only deletes are accepted: {left}; delete keys, or raise {SETTING}, and start it again"
-    freed = max(space.freed_bytes for space in spaces)
-    kept = (
-        f" ({freed >> 20} MiB of deleted data become free when there is enough space to shrink the file)"
-        if freed >= SHRINK_BYTES
-        else ""
-    )
-    left = f"its disk has {disk >> 20} MiB left"
-    return f"short of space, only deletes are accepted: {left}; free some there or delete keys{kept}"
-
-
-def make_ballast(directory: Path, size_bytes: int = BALLAST_BYTES) -> bool:
-    """Reserve disk space (allocated, not sparse). False if this would take a quarter of the free space or more, or if
-    it failed."""
-    path = directory / BALLAST_FILE
-    if path.exists() and path.stat().st_size >= size_bytes:
-        return True
-    if os.path.lexists(path):
-        path.unlink()  # a crash came before it had its size, or it is a dangling link
-    if shutil.disk_usage(directory).free < 4 * size_bytes:
-        return False
-    with inheriting_owner(path):
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
-    try:
-        os.posix_fallocate(handle, 0, size_bytes)
-    except OSError:
-        path.unlink(missing_ok=True)
-        return False
-    finally:
-        os.close(handle)
-    return True
+    *others, keys = spaces
+    reused = not any(space.alarm for space in others) and keys.live_bytes > wanted
+    returned = keys.live_bytes + COPY_SPARE_BYTES <= disk and keys.live_bytes + keys.freed_bytes > wanted + SHRINK_BYTES
+    return f"short of space, only deletes are accepted: {advice}{', or delete keys' if reused or returned else ''}"
 
 
 class SpaceMonitor:
@@ -137,4 +112,5 @@ class SpaceMonitor:
         # the same disk: their alarms would last until nearly everything is deleted.
         disk_reserve = self.disk_reserve_bytes + min(info.used_bytes // 8, self.disk_reserve_bytes)
         self._alarm = map_free < self.map_reserve_bytes * factor or free < disk_reserve * factor
-        return Space(map_free, free, self._alarm, freed)
+        wanted = max(0, int(disk_reserve * ALARM_ENDS) - free) if self._alarm else 0
+        return Space(map_free, free, self._alarm, freed, wanted, info.used_bytes - freed)

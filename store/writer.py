@@ -4,7 +4,10 @@ A job is a function that runs inside one write transaction. LMDB binds a write t
 database has a writer thread of its own. The results come back to the event loop's thread, many at a time.
 
 **The rule of this module**: results are reported in the order of the jobs, and nothing after the first failure. A job
-is never repeated.
+whose commit has begun is never repeated.
+
+**A full disk.** With a `Reserve`, a job that has run waits before its commit until there is space for it. The event loop must
+not wait, so there the transaction is aborted, and the thread runs the job again.
 
 **Short jobs on a fast disk.** Two switches between threads can cost more than a fast commit. So a short job, for
 which the caller only waits, runs on the event loop's thread while the disk is fast (`submit_inline`). After one slow
@@ -20,13 +23,20 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from time import perf_counter
-from typing import Any, NamedTuple, TypeVar
+from time import perf_counter, sleep
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import trio
 
 from shardkv.store.engine import Engine, StoreError, WriteTxn
 from shardkv.store.failpoints import UNNAMED, DurableStep
+
+if TYPE_CHECKING:
+    from shardkv.store.reserve import Reserve
+
+
+class _NoSpace(Exception):
+    """Aborts a transaction that cannot wait for space."""
 
 
 class CommitStalled(StoreError):
@@ -69,6 +79,8 @@ WAIT_S = 0.01
 """Meanwhile, the event loop waits at most this long for a short job on a fast disk."""
 LOOK_S = 0.5
 """How often the writer thread looks at the commit on the event loop's thread."""
+SPACE_LOOK_S = 0.1
+"""How often a job that waits for space looks again."""
 
 
 class _Job(NamedTuple):
@@ -98,8 +110,11 @@ class ThreadWriter:
         *,
         name: str = "writer",
         stall_s: float | None = None,
+        reserve: Reserve | None = None,
     ) -> None:
         self._engine = engine
+        self._reserve = reserve
+        self._lacks_bytes = self._looks = 0
         self._on_fatal = on_fatal
         self._token = trio.lowlevel.current_trio_token()
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
@@ -141,7 +156,16 @@ class ThreadWriter:
     @property
     def finished(self) -> int:
         """See `Writer.finished`."""
-        return self._reported
+        return self._reported + self._looks
+
+    @property
+    def waits_for_space(self) -> bool:
+        """See `Writer.waits_for_space`."""
+        return self._lacks_bytes > 0
+
+    def missing_bytes(self) -> int:
+        """See `Writer.missing_bytes`."""
+        return 0 if self._reserve is None else self._lacks_bytes or self._reserve.missing()
 
     def submit(
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
@@ -179,6 +203,9 @@ class ThreadWriter:
         self._inline_number = self._reported
         try:
             result = self._do(job)
+        except _NoSpace:
+            self._jobs.put(job)
+            return False
         except Exception as error:  # noqa: BLE001  # tidy: whatever stops a commit is fatal to the peer
             self._fail(error)
             return False
@@ -207,11 +234,27 @@ class ThreadWriter:
         with self._engine.write() as txn:
             job.step.begin.reach()
             result = job.work(txn)
+            if self._reserve is not None and self._reserve.lacks(txn):
+                begun += self._wait_for_space(self._reserve, txn)
             job.step.commit.reach()
         job.step.done.reach()
         if job.short:
             self._learn(perf_counter() - begun)
         return result
+
+    def _wait_for_space(self, reserve: Reserve, txn: WriteTxn) -> float:
+        """Returns how long it has waited."""
+        if threading.current_thread() is not self._thread:
+            raise _NoSpace
+        begun = perf_counter()
+        while lacks_bytes := reserve.lacks(txn):
+            self._lacks_bytes, self._looks = lacks_bytes, self._looks + 1
+            self._call_soon(self._drainers.unpark_all)
+            sleep(SPACE_LOOK_S)
+            if self._closing or self._fenced:
+                raise _NoSpace
+        self._lacks_bytes = 0
+        return perf_counter() - begun
 
     def _learn(self, took_s: float) -> None:
         self.commit_s += (took_s - self.commit_s) / MEMORY
@@ -225,6 +268,8 @@ class ThreadWriter:
         while (job := self._next()) is not None and not (self._closing or self._fenced):
             try:
                 result = self._do(job)
+            except _NoSpace:
+                return
             except BaseException as error:  # noqa: BLE001  # tidy: whatever stops a commit is fatal to the peer
                 self._call_soon(self._fail, error)
                 return
@@ -288,7 +333,7 @@ class ThreadWriter:
     async def drain(self) -> None:
         """See `Writer.drain`. Also returns after `close`. If it is cancelled, the jobs go on."""
         target = self._reported + len(self._submitted)
-        while self._reported < target and not (self._fenced or self._closing):
+        while self._reported < target and not (self._fenced or self._closing or self._lacks_bytes):
             await self._drainers.park()
         await trio.lowlevel.checkpoint()
 

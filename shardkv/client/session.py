@@ -237,7 +237,8 @@ def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
             return VersionMismatch(number_of(reply))
         case Code.NO_SPACE:
             return Unavailable(
-                "the servers are short of disk space, or have reached `map_bytes`: only deletes are accepted"
+                "the servers are short of disk space, or have reached `map_bytes`: only deletes are accepted, "
+                "as long as their reserve lasts"
             )
         case Code.NOT_A_NUMBER:
             return NotANumber(reason_of(reply))

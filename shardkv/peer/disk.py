@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -205,6 +205,8 @@ def open_shrunk(
 ) -> LmdbEngine:
     """Open log/ or state/. If its disk is short of space and its file has much unused space, shrink it first."""
     refuse_old_peer(path.parent)
+    with suppress(OSError):
+        (path.parent / "ballast").unlink()  # up to 0.7.0 it held the space of the reserves
     if map_bytes is not None and path.is_dir():
         map_bytes = map_size(read_file_sizes(path).needed_bytes, map_bytes)
     engine = LmdbEngine.open(path, tables, stamp, map_size_bytes=map_bytes)
@@ -276,6 +278,7 @@ async def watch_disk(
     shrink: Callable[[], Any] = lambda: None,
     make_room: Callable[[], Any] = lambda: None,
     on_free: Callable[[int], Any] = lambda free_bytes: None,
+    missing_bytes: Callable[[], int] = lambda: 0,
 ) -> None:
     """Check the disk until the peer ends.
 
@@ -287,6 +290,7 @@ async def watch_disk(
     * `shrink`: called when shrinking an engine would free enough space.
     * `make_room`: called before each look, so that space which can be freed raises no alarm.
     * `on_free`: told at each look how many bytes the engines can still grow.
+    * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
     patience = [(writer, StallDetector(limit_s, LOOK_S)) for writer, limit_s in writers]
@@ -296,7 +300,7 @@ async def watch_disk(
         make_room()
         try:
             spaces = [monitor.look() for monitor in monitors]
-            before, short = short, shortage(spaces)
+            before, short = short, shortage(spaces, missing_bytes()) if spaces else ""
             for writer, one in patience:
                 one.look(None if writer.busy_since is None else writer.finished)
         except CommitStalled as error:
@@ -309,7 +313,7 @@ async def watch_disk(
             on_free(min(min(space.map_free_bytes, space.disk_free_bytes) for space in spaces))
         if short != before:
             on_shortage(short)
-        if bool(short) != bool(before):
+        if short.partition(":")[0] != before.partition(":")[0]:  # the figures follow the colon
             trouble(short or "there is space again: puts pass")
         its_turn = bool(short) and SystemRandom().random() < LOOK_S / SHRINK_WITHIN_S
         if its_turn and any(_should_shrink(engine, disk_free(directory)) for engine in engines):

@@ -24,8 +24,8 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import InitialState
 from shardkv.store.engine import Writer
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.reserve import Reserve
 from shardkv.store.segments import DiskFiles, Files
-from shardkv.store.space import make_ballast
 from shardkv.store.writer import ThreadWriter
 
 
@@ -47,11 +47,9 @@ class Hardware:
     ) -> PeerDisk:
         """See `open_disk`."""
         PastKeeper(self.past_files(settings), machine.tables, sys.maxsize).trim()  # a start needs free space
-        disk = open_disk(
+        return open_disk(
             settings.directory, settings.stamp("log"), machine, self.wall_ms(), damage, settings.map_bytes, config_after
         )
-        make_ballast(settings.directory)
-        return disk
 
     def past_files(self, settings: PeerSettings) -> Files:
         """Where the peer keeps its recent past."""
@@ -62,7 +60,7 @@ class Hardware:
     ) -> PeerWriter:
         """The writer of the database "log" or "state". For `options` see `ThreadWriter`."""
         assert isinstance(engine, LmdbEngine)
-        return ThreadWriter(engine, fatal, name=name, **options)
+        return ThreadWriter(engine, fatal, name=name, reserve=Reserve(engine), **options)
 
     def core(self, me: int, config: RaftConfig, initial: InitialState, rng: Random) -> RaftCore:
         """The Raft core. The simulator checks each of its steps against the disk."""

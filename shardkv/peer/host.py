@@ -261,6 +261,7 @@ class _Host:
             shrink=replica.ask_to_shrink,
             make_room=replica.make_room,
             on_free=self._note_free,
+            missing_bytes=lambda: sum(writer.missing_bytes() for writer, _ in replica.writers),
         )
 
     def _note_free(self, free_bytes: int) -> None:

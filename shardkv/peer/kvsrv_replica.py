@@ -18,7 +18,7 @@ from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog.storage import level_of, mark_level
 from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.space import make_ballast
+from shardkv.store.reserve import Reserve
 from shardkv.store.stamp import read_stamp
 from shardkv.store.writer import ThreadWriter
 
@@ -47,8 +47,7 @@ class KvsrvReplica(Replica):
         super().__init__(settings, machine, on_event)
         path = settings.directory / "state"
         self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"), map_bytes=settings.map_bytes)
-        make_ballast(settings.directory)
-        self._writer = ThreadWriter(self._engine, self.fatal, name="state")
+        self._writer = ThreadWriter(self._engine, self.fatal, name="state", reserve=Reserve(self._engine))
         self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)
         with self.reading() as txn:
             level = level_of(read_stamp(txn, str(path)).version)

@@ -126,7 +126,8 @@ def health(node: Node, shortage: str = "") -> str:
     if (at := comparison.undecided) is not None:
         return f"the states of the peers differ at {at.term}:{at.index}, and no majority has equal ones"
     if not shortage and node.core.short_of_space():
-        return "other peers of its group are short of space: only deletes are accepted"
+        accepted = "not even deletes are" if node.is_out_of_space() else "only deletes are"
+        return f"other peers of its group are short of space: {accepted} accepted"
     # Until then it cannot take over either, so a rolling restart must wait. The default time is too short to tell.
     if not shortage and state.config.election_min_s > ELECTION_MS / 1000 and node.clock() < state.quiet_until:
         return "restarted: it may vote when its longest election timeout has passed"

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from shardkv.errors import KvError, Unavailable
+from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health
 from shardkv.raftlog.limits import NodeLimits
@@ -111,5 +111,62 @@ def test_if_all_states_are_slow_the_lead_goes_round_once_and_the_leader_says_why
             while True:
                 await put_much(kv, 100)
         assert max(peer.node.status().term for peer in group.peers.values()) == term + 3
+
+    simulate(body)
+
+
+async def deletes_until_refused(kv):
+    """How many were applied or left open before the first was refused."""
+    for number in range(20):
+        try:
+            await kv.delete(f"k{number}", deadline_s=3)
+        except Maybe:
+            continue
+        except Unavailable as error:
+            assert "space" in str(error)
+            return number
+    raise AssertionError("no delete was refused")
+
+
+@pytest.mark.parametrize(("who", "commits"), [("all", 12), ("all", 0), ("followers", 3)])
+def test_disks_that_another_program_fills_refuse_deletes_serve_gets_and_end_no_peer(who, commits):
+    async def body(world):
+        group, kv, leader, followers = await started(world)
+        await put_much(kv, 10)
+        await trio.sleep(3)
+        peers = dict(group.peers)
+        for peer in followers if who == "followers" else peers:
+            peers[peer]._fill_disk(commits)
+        await trio.sleep(0.3)
+        refused = await deletes_until_refused(kv)
+        assert (refused > 0) == (commits > 0)
+        last = peers[leader].node.status().last
+        await trio.sleep(60)
+        with pytest.raises(Unavailable, match="space"):
+            await kv.delete("k")
+        assert (await kv.get("k")).value == b"v"
+        assert dict(group.peers) == peers and peers[leader].node.status().last == last
+        for alive in peers.values():
+            alive._fill_disk(None)
+        await trio.sleep(1)
+        await kv.put("new", b"v")
+        assert (await kv.get(f"k{refused}")).value == bytes(10_000)
+
+    simulate(body)
+
+
+def test_committed_entries_wait_for_space_in_the_state_and_are_not_skipped():
+    async def body(world):
+        group, kv, leader, (full, _) = await started(world)
+        alive = group.peers[full]
+        alive.state.room = 0
+        await put_much(kv, 10)
+        await trio.sleep(60)
+        assert alive.node.status().applied < group.peers[leader].node.status().applied
+        assert "slow" not in health(alive.node)
+        alive.state.room = None
+        await trio.sleep(5)
+        assert alive.node.status().snapshots == 0
+        assert alive.node.rsm.state_hash() == group.peers[leader].node.rsm.state_hash()
 
     simulate(body)

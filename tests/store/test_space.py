@@ -1,4 +1,4 @@
-"""Free space: when the alarm begins and ends, and the ballast."""
+"""Free space: when the alarm begins and ends, and what the operator is told."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.space import BALLAST_FILE, SpaceMonitor, make_ballast
+from shardkv.store.space import Space, SpaceMonitor, shortage
 
 MIB = 1 << 20
 
@@ -73,14 +73,39 @@ def test_nobody_looks_at_a_dead_engine(tmp_path: Path) -> None:
         monitor.look()
 
 
-def test_the_ballast_takes_real_room(tmp_path: Path) -> None:
-    assert make_ballast(tmp_path, MIB) and make_ballast(tmp_path, MIB)
-    ballast = tmp_path / BALLAST_FILE
-    assert ballast.stat().st_blocks * 512 >= MIB, "a hole would take no room"
-    ballast.write_bytes(b"cut off by a crash")
-    assert make_ballast(tmp_path, MIB) and ballast.stat().st_size == MIB
+def space(disk, *, freed=0, wanted=0, live=1, map_free=10_000, alarm=None):
+    """In MiB."""
+    alarm = bool(wanted) if alarm is None else alarm
+    return Space(map_free * MIB, (disk + freed) * MIB, alarm, freed * MIB, wanted * MIB, live * MIB)
 
 
-def test_no_ballast_where_it_would_take_a_quarter_of_what_is_left(tmp_path: Path) -> None:
-    assert not make_ballast(tmp_path, 1 << 50)
-    assert not (tmp_path / BALLAST_FILE).exists()
+@pytest.mark.parametrize(
+    ("log", "state", "missing", "ending"),
+    [
+        (space(70), space(70, wanted=30, live=160), 0, "70 MiB left; free at least 30 MiB there, or delete keys"),
+        (space(70), space(70, wanted=30, live=20), 0, "free at least 30 MiB there"),  # all keys would not be enough
+        (space(35, wanted=45), space(35, wanted=70, live=160), 0, "free at least 70 MiB there"),  # log/ gains nothing
+        (space(60, wanted=20), space(60, wanted=25, live=50), 0, "25 MiB there, or delete keys"),  # it can be shrunk
+        (space(0, wanted=80), space(0, wanted=90, live=160), 1, "0 MiB left; free at least 91 MiB there"),
+        (
+            space(70),
+            space(70),
+            5 * MIB,
+            "not even deletes are accepted: its disk has 70 MiB left; free at least 5 MiB there",
+        ),
+        (space(500), space(500, map_free=60, alarm=True), 0, "and start it again"),
+    ],
+)
+def test_the_advice_says_how_much_to_free_and_names_deletes_only_if_they_help(log, state, missing, ending):
+    told = shortage([log, state], missing)
+    assert told.endswith(ending)
+    assert ("only deletes are accepted" in told) == (not missing)
+
+
+def test_freeing_what_the_advice_says_ends_the_alarm(tmp_path):
+    disk = Disk(10 * MIB)
+    monitor = SpaceMonitor(MemoryEngine(MemoryDisk(("t",))), tmp_path, map_reserve_bytes=1, disk_free_bytes=disk)
+    disk.free_bytes += monitor.look().wanted_bytes - 1
+    assert monitor.look().alarm
+    disk.free_bytes += 1
+    assert shortage([monitor.look()]) == ""

@@ -36,7 +36,8 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
-from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
+from shardkv.store.reserve import RESERVE_BYTES
+from shardkv.store.space import DISK_RESERVE_BYTES
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name, wrong_option
@@ -358,7 +359,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(f"{self.folder}: --from is for {layout.source.shards} shards, not {manifest.shards}")
 
     def _plan(self, layout: Layout) -> Manifest:
-        free, needed = shutil.disk_usage(self.folder).free, DISK_RESERVE_BYTES + BALLAST_BYTES
+        free, needed = shutil.disk_usage(self.folder).free, DISK_RESERVE_BYTES + 2 * RESERVE_BYTES
         if free < needed:
             raise ClusterError(
                 f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"

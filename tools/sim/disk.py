@@ -18,6 +18,7 @@ import trio
 from shardkv.store.engine import EngineFenced, StoreError, WriteTxn
 from shardkv.store.failpoints import UNNAMED, DurableStep
 from shardkv.store.memory_engine import MemoryEngine
+from shardkv.store.writer import SPACE_LOOK_S
 
 T = TypeVar("T")
 
@@ -42,6 +43,8 @@ class DiskConditions:
 
 
 _Job = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStep]
+KEPT_COMMITS = 8
+"""The part of a simulated reserve that is for work that has begun, and for votes."""
 
 
 class SimWriter:
@@ -71,6 +74,10 @@ class SimWriter:
         """Called when a commit is durable but not yet reported, with the name of its step."""
         self.commits = 0
         self.commit_s = 0.0
+        self.room: int | None = None
+        """If another program has filled the disk: for how many more commits the reserve lasts."""
+        self.waits_for_space = False
+        self._looks = 0
         self.before_commit: Callable[[], Any] = lambda: None
         """As in `ThreadWriter`."""
         self._jobs: deque[_Job] = deque()
@@ -95,7 +102,11 @@ class SimWriter:
     @property
     def finished(self) -> int:
         """See `Writer.finished`."""
-        return self.commits
+        return self.commits + self._looks
+
+    def missing_bytes(self) -> int:
+        """See `Writer.missing_bytes`."""
+        return int(self.room is not None and self.room <= KEPT_COMMITS)
 
     def stuck(self) -> bool:
         """Whether the running commit still takes so long that the disk counts as hanging."""
@@ -124,7 +135,7 @@ class SimWriter:
     ) -> None:
         """See `Writer.submit_inline`."""
         conditions = self.conditions
-        free = conditions.at_once and not self._jobs and not self._fenced
+        free = conditions.at_once and self.room != 0 and not self._jobs and not self._fenced
         if not free or (conditions.stall and self._rng.random() < conditions.stall):
             self.submit(job, on_done, step)
             return
@@ -155,7 +166,13 @@ class SimWriter:
         self._later(drawn, self._commit)
 
     def _commit(self) -> None:
-        if not self._fenced and self._carry_out(self._jobs[0]):
+        self.waits_for_space = self.room == 0 and not self._fenced
+        if self.waits_for_space:
+            self._looks += 1
+            self._idle.set()  # for `drain`
+            self._idle = trio.Event()
+            self._later(SPACE_LOOK_S, self._commit)
+        elif not self._fenced and self._carry_out(self._jobs[0]):
             result = self._result
             self._later(self._rng.uniform(*self.conditions.announce_s), lambda: self._announce(result))
 
@@ -177,6 +194,7 @@ class SimWriter:
             self._on_fatal(error)
             return False
         self.commits += 1
+        self.room = self.room and self.room - 1
         self._on_commit()
         step.done.reach(self)
         if self.trap is not None:
@@ -207,7 +225,7 @@ class SimWriter:
 
     async def drain(self) -> None:
         """See `Writer.drain`."""
-        while self._jobs and not self._fenced:
+        while self._jobs and not (self._fenced or self.waits_for_space):
             await self._idle.wait()
         await trio.lowlevel.checkpoint()
 

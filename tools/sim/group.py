@@ -93,6 +93,11 @@ class SimPeer:
         """The level of its group. All simulated peers run this program."""
         return GroupLevel(self.node, lambda peer: LEVEL) if self.replica is None else self.replica.level
 
+    def _fill_disk(self, commits: int | None) -> None:
+        """Another program fills its disk, and each reserve lasts for so many commits. With None, there is space again."""
+        self.log.room = self.state.room = commits
+        self.node.no_space = commits is not None
+
     def crash(self) -> None:
         """End it at once. Nothing that it does from now on reaches its disks or the network."""
         self.host.alive = False

@@ -481,7 +481,7 @@ async def disk_errors(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 @fault("no space", 0.7)
 async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """The disk of a leader is full, or those of a majority."""
+    """The disk of a leader is nearly full, or those of a majority. Often another program takes the rest."""
     peers = nemesis.majority(rng) if rng.random() < 0.5 else nemesis.leader(rng)
     if (
         peers and rng.random() < 0.5
@@ -489,12 +489,16 @@ async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
         answers = {(name, client) for name in peers[0][0].names.values() for client in nemesis.clients()}
         await nemesis.cut(rng.uniform(0.1, 0.5), answers)
     full = [group.peers[peer] for group, peer in peers if peer in group.peers]
+    taken = rng.random() < 0.5
     for alive in full:
         alive.node.no_space = True
+        if taken:
+            nemesis.mark("a disk filled by another program")
+            alive._fill_disk(rng.choice((0, rng.randrange(30))))
     with nemesis.suffers("disk", [(alive.host.name, "the disk is full") for alive in full]):
         await trio.sleep(seconds)
     for alive in full:
-        alive.node.no_space = False
+        alive._fill_disk(None)
     return bool(full)
 
 

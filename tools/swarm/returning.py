@@ -94,7 +94,7 @@ class Returning:
         for name, alive in group.peers.items():
             alive.node.core.state.config, alive.node.limits = group._config, group._limits
             alive.log.conditions = alive.state.conditions = DiskConditions()
-            alive.node.no_space = False
+            alive._fill_disk(None)
             links = ((group.names[name], group.names[self.peer]), (group.names[self.peer], group.names[name]))
             self.world.net.links |= dict.fromkeys(links, replace(RELIABLE, delay_s=DELAY_S))
 

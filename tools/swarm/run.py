@@ -369,7 +369,7 @@ class Run:
             alive = group.peers[peer]
             alive.log.conditions = alive.state.conditions = self.shape.disk
             alive.host.resume()  # only now: the peer may begin a commit in this call, which must not hang or fail
-            alive.node.no_space = False
+            alive._fill_disk(None)
 
     async def _in_time(self, what: str, wait: Callable[[], Awaitable[None]]) -> None:
         self._awaited, self._step_limit = what, trio.CancelScope()

@@ -1,0 +1,101 @@
+"""The reserve: disk space that a database owns, so that no other program can take it from a commit.
+
+The reserve is allocated after the end of `data.mdb`, and does not change the file's length. Commits grow into it, and it is
+refilled while the disk has space. It outlives its process, so a peer can start on a full disk.
+
+**The rule of this module**: a commit begins only if `Reserve.lacks` finds space for it. LMDB does not tell how many pages a
+commit will write, so that is an estimate (`_need`). A commit that fails all the same is fatal.
+
+Where a file system cannot allocate ahead, only its free space counts.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from contextlib import suppress
+
+import lmdb
+
+from shardkv.store.directory import DATA_FILE
+from shardkv.store.engine import WriteTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.space import disk_free
+
+RESERVE_BYTES = 8 << 20
+"""The reserve of each database of a peer."""
+SLACK_BYTES = 256 << 10
+"""What any commit may need for the upper pages of its trees, and for the list of free pages."""
+SCATTERED_BYTES = 24 << 20
+"""The most that counts for pages which are copied because a few of their rows change. It is well below the space at which the
+alarm begins: a database that has filled its own disk must still be able to delete."""
+_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
+
+
+class Reserve:
+    """Keeps `size_bytes` allocated for an engine that is open for writing. Any thread may call it."""
+
+    def __init__(self, engine: LmdbEngine, size_bytes: int = RESERVE_BYTES) -> None:
+        self._engine, self._size_bytes = engine, size_bytes
+        self._file = engine.path / DATA_FILE
+        self._allocates = sys.platform == "linux"
+        self._allocated = 0
+        """How much space the file had on the disk at the last look."""
+        self._low = True
+        """The last look could not refill the reserve."""
+        self._room()
+
+    def lacks(self, txn: WriteTxn) -> int:
+        """How many bytes must be freed before this open transaction may commit; 0 if it may."""
+        used = self._engine.used_bytes()
+        need, owned = self._need(txn, used), self._allocated - used
+        if owned >= max(need, self._size_bytes * 7 // 8) or (room := self._room()) >= need:
+            return 0
+        # Pages that a reader or the last commit holds look free too, so free pages never replace all of the room.
+        info = self._engine.info()
+        freed = info.free_pages * info.page_size_bytes // 2
+        return max(0, need - freed - room, min(need, self._size_bytes // 4) - room)
+
+    def missing(self) -> int:
+        """How many bytes must be freed before the database takes new work, even deletes; 0 if it does. The second half of the
+        reserve is for work that has begun, and for votes."""
+        return max(0, self._size_bytes // 2 - self._room()) if self._low else 0
+
+    def _need(self, txn: WriteTxn, used_bytes: int) -> int:
+        new_bytes, copied_bytes = self._engine.written(txn)
+        return max(new_bytes, min(copied_bytes, used_bytes, SCATTERED_BYTES)) + SLACK_BYTES
+
+    def _room(self) -> int:
+        """Refill the reserve if the disk allows it. Returns by how many bytes the file can grow."""
+        try:
+            used, free = self._engine.used_bytes(), disk_free(self._file)
+            self._allocated = self._file.stat().st_blocks * 512
+            wanted = used + self._size_bytes - max(used, self._allocated)
+            if self._allocates and self._size_bytes // 8 < wanted <= free:
+                code = self._allocate(min(used, self._allocated), used + self._size_bytes)
+                free = 0 if code == errno.EDQUOT else disk_free(self._file)
+        except (OSError, lmdb.Error):
+            return sys.maxsize  # the file is gone or closed, which is no lack of space, and others report it
+        room = max(0, self._allocated - used) + free
+        self._low = room < self._size_bytes
+        return room
+
+    def _allocate(self, start: int, stop: int) -> int:
+        """Returns the error's number, or 0. `os.posix_fallocate` would lengthen the file."""
+        import ctypes  # only writers need it
+
+        before, code = self._allocated, errno.ENOSYS
+        handle = os.open(self._file, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            with suppress(AttributeError):
+                library = ctypes.CDLL(None, use_errno=True)
+                call = getattr(library, "fallocate64", None) or library.fallocate
+                failed = call(handle, _KEEP_SIZE, ctypes.c_int64(start), ctypes.c_int64(stop - start))
+                code = ctypes.get_errno() if failed else 0
+            self._allocated = os.fstat(handle).st_blocks * 512
+        finally:
+            os.close(handle)
+        if code in (errno.ENOSYS, errno.EOPNOTSUPP) or (not code and self._allocated <= before < stop - SLACK_BYTES):
+            self._allocates = False  # ZFS reports success, and allocates nothing
+        return code

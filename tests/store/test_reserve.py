@@ -1,0 +1,97 @@
+"""A database owns disk space: commits go on when another program fills the disk, and then wait instead of failing."""
+
+import errno
+import os
+from contextlib import closing
+
+import pytest
+import trio
+
+from shardkv.store import reserve as module
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.reserve import RESERVE_BYTES, Reserve
+from shardkv.store.stamp import Stamp
+from shardkv.store.writer import ThreadWriter
+from tests.support.small_disks import MIB, filled, small_disk
+
+STAMP, TABLES = Stamp("state", b"c" * 16, 1, 2, 3), ("meta", "rows")
+KINDS = pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
+
+
+def opened(folder):
+    if not (folder / "db").exists():
+        LmdbEngine.create(folder / "db", TABLES, STAMP, lambda txn: None)
+    return closing(LmdbEngine.open(folder / "db", TABLES, STAMP))
+
+
+def test_the_reserve_takes_disk_space_and_leaves_the_length_of_the_file(tmp_path):
+    with opened(tmp_path) as engine:
+        reserve = Reserve(engine)
+        for number in range(12):
+            with engine.write() as txn:
+                txn.put("rows", bytes([number]), bytes(MIB))
+                assert reserve.lacks(txn) == 0
+            stat = (tmp_path / "db" / "data.mdb").stat()
+            assert stat.st_size == engine.used_bytes()
+            assert RESERVE_BYTES - 3 * MIB < stat.st_blocks * 512 - stat.st_size <= RESERVE_BYTES + MIB
+
+
+@pytest.mark.parametrize(
+    ("code", "free", "lacks"), [(errno.EOPNOTSUPP, 9, False), (errno.EOPNOTSUPP, 0, True), (errno.EDQUOT, 99, True)]
+)
+def test_without_allocation_the_free_space_counts_unless_a_quota_is_used_up(tmp_path, monkeypatch, code, free, lacks):
+    monkeypatch.setattr(Reserve, "_allocate", lambda *args: code)
+    monkeypatch.setattr(module, "disk_free", lambda path: free * MIB)
+    with opened(tmp_path) as engine, engine.write() as txn:
+        reserve = Reserve(engine)
+        txn.put("rows", b"k", bytes(MIB))
+        assert (reserve.lacks(txn) > MIB, reserve.missing() > 0) == (lacks, lacks)
+
+
+@pytest.mark.system
+@KINDS
+@pytest.mark.parametrize(("rows", "size", "inline"), [(1, 300_000, True), (200, 2100, False), (300, 30, False)])
+async def test_a_commit_uses_the_reserve_then_waits_and_goes_on_when_space_is_back(tmp_path, kind, rows, size, inline):
+    def job(txn):
+        for _ in range(rows):
+            txn.put("rows", os.urandom(40), bytes(size))
+
+    with small_disk(tmp_path / "disk", kind, 64) as disk, opened(disk) as engine:
+        fatal, done = [], []
+        writer = ThreadWriter(engine, fatal.append, reserve=Reserve(engine), stall_s=60)
+        with closing(writer):
+            with filled(disk) as wait_until_full:
+                wait_until_full()
+                refused_at = None
+                while not (writer.waits_for_space or fatal):
+                    refused_at = refused_at or (len(done) if writer.missing_bytes() else None)
+                    writer.commit_s = 0.0
+                    (writer.submit_inline if inline else writer.submit)(job, done.append)
+                    writer.commit_inline()
+                    await writer.drain()
+                committed, finished = len(done), writer.finished
+                assert not fatal and engine.used_bytes() > RESERVE_BYTES // 2 and 0 < refused_at < committed
+                while writer.finished < finished + 2:  # so it does not look like a disk that hangs
+                    await trio.sleep(0.05)
+                assert len(done) == committed and writer.missing_bytes()
+            while len(done) == committed and not fatal:
+                await trio.sleep(0.05)
+            assert not fatal and not writer.missing_bytes() and engine.records("rows") == rows * (committed + 1)
+
+
+@pytest.mark.system
+@KINDS
+async def test_the_reserve_outlives_its_process_and_a_waiting_job_ends_quietly(tmp_path, kind):
+    with small_disk(tmp_path / "disk", kind, 64) as disk:
+        with opened(disk) as engine:
+            Reserve(engine)
+        with filled(disk) as wait_until_full:
+            wait_until_full()
+            with opened(disk) as engine:
+                fatal = []
+                with closing(ThreadWriter(engine, fatal.append, reserve=Reserve(engine))) as writer:
+                    for key, size in ((b"fits", 3 * MIB), (b"waits", 6 * MIB)):
+                        writer.submit(lambda txn, key=key, size=size: txn.put("rows", key, bytes(size)), lambda _: None)
+                    await writer.drain()
+                await trio.sleep(0.01)
+                assert writer.waits_for_space and not fatal and engine.records("rows") == 1
