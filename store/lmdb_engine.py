@@ -477,8 +477,10 @@ class LmdbEngine:
 
     def used_bytes(self) -> int:
         """`EngineInfo.used_bytes`, cheaply."""
-        pages: int = self._env.info()["last_pgno"] + 1
-        return pages * self._page_size_bytes
+        try:
+            return int(self._env.info()["last_pgno"] + 1) * self._page_size_bytes
+        except lmdb.Error as error:
+            raise StoreError(f"{self.path}: {error}") from error
 
     def written(self, txn: WriteTxn) -> tuple[int, int]:
         """Two estimates of the bytes that this open transaction will write: for its new rows, in pages that may be half

@@ -16,10 +16,8 @@ import os
 import sys
 from contextlib import suppress
 
-import lmdb
-
 from shardkv.store.directory import DATA_FILE
-from shardkv.store.engine import WriteTxn
+from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import disk_free
 
@@ -75,7 +73,7 @@ class Reserve:
             if self._allocates and self._size_bytes // 8 < wanted <= free:
                 code = self._allocate(min(used, self._allocated), used + self._size_bytes)
                 free = 0 if code == errno.EDQUOT else disk_free(self._file)
-        except (OSError, lmdb.Error):
+        except (OSError, StoreError):
             return sys.maxsize  # the file is gone or closed, which is no lack of space, and others report it
         room = max(0, self._allocated - used) + free
         self._low = room < self._size_bytes
