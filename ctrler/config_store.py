@@ -141,7 +141,7 @@ def _parsed(text: str) -> ShardConfig:
 def _config(text: Any) -> ShardConfig:
     try:
         return _parsed(text)
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, AttributeError) as error:  # the last two if it is no text
         raise CodecError(f"not a configuration: {error}") from error
 
 

@@ -124,7 +124,11 @@ def test_a_record_that_a_stranger_wrote_ends_no_controller() -> None:
     simulate(body, limit_s=60.0)
 
 
-def test_a_controller_starts_on_records_of_another_format_and_says_so() -> None:
+@pytest.mark.parametrize(
+    ("record", "why"),
+    [([1, "a configuration of an older program"], "has format 1; this program"), ([2, 7], "not a configuration")],
+)
+def test_a_controller_starts_on_records_of_another_format_and_says_so(record: list[Any], why: str) -> None:
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, service=True, shards=4)
         assert isinstance(cluster.store, SimGroup)
@@ -133,9 +137,9 @@ def test_a_controller_starts_on_records_of_another_format_and_says_so() -> None:
         stranger = make_group_client(
             world.net.rpc(world._host("stranger")), cluster.store._addresses, rng=world.rng("stranger")
         )
-        await stranger.put(CURRENT, dumps([1, "a configuration of an older program"]), 0)
+        await stranger.put(CURRENT, dumps(record), 0)
         found = configuration(leader.node.view, 4)
-        assert found["num"] is None and "has format 1; this program" in found["damaged"]
+        assert found["num"] is None and why in found["damaged"]
 
     simulate(body)
 
