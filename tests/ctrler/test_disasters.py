@@ -1,0 +1,520 @@
+"""The controllers' part of rebuilds and recoveries, on fakes: what they refuse, and what they tell the groups."""
+
+from functools import partial
+
+import pytest
+import trio
+
+from shardkv.codes import Code, error
+from shardkv.config import MAX_NUM
+from shardkv.ctrler.api import RecoveryOrder, RecoveryRequest
+from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
+from shardkv.ctrler.first_change import RESTORING, pack_restoring
+from shardkv.ctrler.rebuild import HEAR_S, Rebuild, Unclear, decide
+from shardkv.ctrler.recovery import pass_on, recorded, recover, retire
+from shardkv.ctrler.repairs import GAP
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.machine.shards import State
+from shardkv.protocol import (
+    DeleteShard,
+    Freeze,
+    Install,
+    InstallChunk,
+    Keep,
+    ListShards,
+    Method,
+    RaiseFloor,
+    encode_command,
+)
+from shardkv.raftlog import features
+from shardkv.raftlog.net.base import Denied
+from shardkv.raftlog.types import LEVEL
+from shardkv.replies import Holding, Holdings
+from shardkv.shard_copy import EMPTY_SUMMARY, first_count
+from tests.ctrler.fakes import at, on_fakes, peers, silence
+
+NO = error(Code.REFUSED, "no")
+
+
+def order(*lost, to=(), held=None, highest=0):
+    return RecoveryOrder(lost, peers(*to), highest, held or {}, "")
+
+
+def asked(request, *lost, empty=True):
+    return RecoveryRequest(request, lost, (), (), empty)
+
+
+async def give_up(controller, *gids, arrived=(), request=None, level=LEVEL):
+    await retire(controller, gids, frozenset(arrived), request, level)
+
+
+async def recovery(rig, controller, wanted, request=b"r"):
+    return await rig.begin(recover, controller, wanted, request, LEVEL, wait_s=0.1)
+
+
+async def install(controller, *shards):
+    """As the operator's program does it."""
+    config = (await controller.read_state()).running.config
+    for shard in shards:
+        command = encode_command(Install(shard, config.num, EMPTY_SUMMARY))
+        assert await pass_on(controller, config.shards[shard], command) == [0]
+
+
+async def rebuild(rig, *named, lost=(), heard=None, request=b""):
+    return await Rebuild(rig.controller(), peers(*named), {} if heard is None else heard, lost, rig.solo).run(
+        request, 0
+    )
+
+
+async def interrupted_move(rig, step, *gids):
+    """Shard 0 was on its way from group 1 to 2, and the controller died after this step."""
+    controller = await rig.cluster(*gids)
+    rig[1].fill(0)
+    rig[1 if step is Freeze else 2].after(step, trio.sleep_forever)
+    await (await rig.begin(controller.move, 0, 2)).kill()
+    return controller
+
+
+# --- retired groups --------------------------------------------------------------------------------------------------
+
+
+@on_fakes
+async def test_a_group_is_retired_only_by_controllers_that_have_a_configuration_and_the_level(rig):
+    with pytest.raises(Refused, match="no configuration"):
+        await give_up(rig.controller(), 2)
+    controller = await rig.cluster(1, 2)
+    with pytest.raises(Refused, match="needs level"):
+        await give_up(controller, 2, level=features.REPAIRS - 1)
+    assert not rig.solo.repairs().retired
+    for level in (features.REPAIRS, features.RECORDED_REQUESTS - 1, features.RECORDED_REQUESTS):
+        await give_up(controller, 2, request=asked(b"r", 2), level=level)
+        assert (rig.solo.repairs().retired, len(rig.solo.repairs().asked)) == ({2}, level == features.RECORDED_REQUESTS)
+
+
+@on_fakes
+async def test_no_change_needs_a_retired_group_or_uses_its_number_again(rig):
+    controller = await rig.cluster(1, 2, 3)
+    await give_up(controller, 3, 4)
+    for change in (partial(controller.move, 0, 3), partial(controller.leave, [3])):
+        with pytest.raises(Refused, match="needs group 3, which is lost"):
+            await change()
+    with pytest.raises(Refused, match="its number is not used again"):
+        await controller.join(at(4))
+    assert await controller.move(0, 2) == 2
+
+
+@pytest.mark.parametrize(("gid", "cancelled"), [(1, True), (2, True), (3, False)])
+@on_fakes
+async def test_retiring_a_group_cancels_only_a_change_that_needs_it(rig, gid, cancelled):
+    controller = await rig.cluster(1, 2, 3)
+    await rig.post((await rig.config()).move(0, 2))
+    await give_up(controller, gid)
+    assert (await controller.status()).cancelled == cancelled
+    rig[gid].asked.clear()
+    await controller.init_controller()
+    assert ((await rig.config()).shards[0], rig[gid].asked) == (1 if cancelled else 2, [])
+    assert await controller.cleaner.clean()
+
+
+@on_fakes
+async def test_a_change_whose_group_is_retired_just_before_its_post_is_cancelled(rig):
+    controller = await rig.cluster(1, 2)
+    controller.store.before(NEXT, partial(give_up, rig.controller(), 2))
+    with pytest.raises(Refused, match="change 2 was cancelled"):
+        await controller.move(0, 2)
+
+
+@pytest.mark.parametrize(
+    ("step", "arrived", "owner", "skips"),
+    [(Freeze, [], 1, False), (Install, [], 1, True), (Install, [(0, 2)], 2, False)],
+)
+@on_fakes
+async def test_a_shard_that_a_retired_target_may_have_served_goes_back_with_higher_versions(
+    rig, step, arrived, owner, skips
+):
+    controller = await interrupted_move(rig, step, 1, 2)
+    await give_up(controller, 2, arrived=arrived)
+    await controller.init_controller()
+    assert ((await rig.config()).shards[0], rig[1].got(RaiseFloor)) == (owner, [(first_count(2), 0)] * skips)
+
+
+@on_fakes
+async def test_versions_are_not_raised_if_the_target_lives_or_the_source_is_retired_too(rig):
+    controller = await interrupted_move(rig, Install, 1, 2)
+    rig[2].down = True
+    await controller.cancel(Cancel.ACCEPT_LOSS)
+    job = await rig.begin(controller.init_controller)
+    await job.kill()
+    await give_up(controller, 1, 2)
+    await controller.cancel(Cancel.YES)
+    await controller.init_controller()
+    assert not rig[1].got(RaiseFloor)
+
+
+@pytest.mark.parametrize("trouble", [NO, silence])
+@on_fakes
+async def test_such_a_shard_stays_frozen_until_its_source_has_raised_the_versions(rig, trouble):
+    controller = await interrupted_move(rig, Install, 1, 2)
+    await give_up(controller, 2)
+    rig[1].before(RaiseFloor, trouble, trouble)
+    job = await rig.begin(controller.init_controller, wait_s=1.5)
+    assert [(one.step, one.gid) for one in (await controller.status()).steps] == [("keep", 1)]
+    assert rig[1].shards("frozen") == [0]
+    await job.end()
+    assert rig[1].shards() == [0, 2]
+
+
+@on_fakes
+async def test_an_accepted_loss_asks_a_silent_source_only_once_to_raise_versions(rig):
+    controller = await rig.cluster(1, 2)
+    await rig.post((await rig.config()).leave([1]), installs=frozenset([0, 2]), cancelled=Cancel.ACCEPT_LOSS)
+    await give_up(controller, 2)
+    rig[1].before(RaiseFloor, silence)
+    await controller.init_controller()
+    assert (len(rig[1].got(RaiseFloor)), (await rig.config()).num) == (1, 2)
+
+
+# --- recoveries ------------------------------------------------------------------------------------------------------
+
+
+@on_fakes
+async def test_a_recovery_ends_when_the_targets_serve_all_its_shards(rig):
+    controller = await rig.cluster(1, 2)
+    await give_up(controller, 2, request=asked(b"r", 2))
+    rig[3].box.level = LEVEL - 1
+    job = await recovery(rig, controller, order(2, to=[3, 4]))
+    assert [(one.num, one.done) for one in await recorded(controller)] == [(2, False)]
+    await install(controller, 1)
+    rig[4].before(Method.STATUS, silence, NO)
+    await trio.sleep(1)
+    assert [(one.shard, one.step, one.gid) for one in (await controller.status()).steps] == [(3, "recover", 4)]
+    await install(controller, 3)
+    assert (await job.end(1), await rig.owners()) == (2, (1, 3, 1, 4))
+    assert [(one.num, one.done) for one in await recorded(controller)] == [(2, True)]
+    assert not rig[1].got(ListShards)
+    assert await controller.move(0, 3) == 3
+    assert [await recover(controller, order(2), request, LEVEL) for request in (b"r", b"other")] == [2, 3]
+
+
+@on_fakes
+async def test_a_recovery_that_another_controller_cancels_keeps_what_is_installed(rig):
+    controller = await rig.cluster(1, 2)
+    await give_up(controller, 2)
+    job = await recovery(rig, controller, order(2))
+    await install(controller, 1)
+    await rig.controller().cancel()
+    with pytest.raises(Refused, match="no recovery runs"):
+        await install(controller, 3)
+    assert "cancelled" in str(await job.end(1))
+    assert ((await rig.config()).shards, (await controller.status()).steps) == ((1, 1, 1, 2), ())
+
+
+@on_fakes
+async def test_only_the_copies_of_the_running_recovery_are_passed_on(rig):
+    controller = await rig.cluster(1, 2)
+    await give_up(controller, 2)
+
+    async def passed(command, gid=1):
+        try:
+            return (await pass_on(controller, gid, encode_command(command)))[0] == Code.OK
+        except Refused:
+            return False
+
+    probe = InstallChunk(1, 2, b"", b"")
+    assert await passed(ListShards()) and not await passed(probe)
+    await recovery(rig, controller, order(2))
+    assert await passed(probe) and not await passed(probe, 3)
+    for command in (DeleteShard(1, 2), probe._replace(num=3)):
+        assert not await passed(command)
+    rig[1].before(InstallChunk, silence)
+    with pytest.raises(Maybe):
+        await passed(probe)
+
+
+@on_fakes
+async def test_the_copies_of_a_usual_change_are_not_passed_on(rig):
+    controller = await rig.cluster(1, 2)
+    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]))
+    with pytest.raises(Refused, match="no recovery runs"):
+        await install(controller, 0)
+
+
+@pytest.mark.parametrize(
+    ("retired", "wanted", "why"),
+    [
+        ([2], order(1), "takes shards from retired groups"),
+        ([2, 3], order(2, to=[3]), "takes shards from retired groups"),
+        ([1, 2], order(2), "no group is left"),
+        ([2], order(2, highest=MAX_NUM), "number must be"),
+        ([2], order(2, held={1: 1}), "group 1 no longer has shard 1"),
+    ],
+)
+@on_fakes
+async def test_a_recovery_that_cannot_work_is_refused_for_good_and_posts_nothing(rig, retired, wanted, why):
+    controller = await rig.cluster(1, 2)
+    await give_up(controller, *retired)
+    for again in (wanted, order(7)):
+        with pytest.raises(Refused, match=why):
+            await recover(controller, again, b"r", LEVEL)
+    assert (await controller.status()).next == 1
+
+
+@pytest.mark.parametrize(("highest", "num"), [(1, 2), (2, 2 + GAP)])
+@on_fakes
+async def test_a_recovery_skips_numbers_only_if_a_copy_has_seen_a_later_change(rig, highest, num):
+    controller = await rig.cluster(1, 2, 3)
+    await give_up(controller, 2)
+    rig[1].down = True  # it gets no shard
+    await recovery(rig, controller, order(2, to=[3], highest=highest)._replace(new_groups={3: {"server-3-0": "old"}}))
+    assert (await controller.status()).next == num
+    assert await controller.directory.addresses(3) == peers(3)[3]
+
+
+async def frozen_copy_of_a_lost_shard(rig):
+    """Group 2 has got shard 0 and is retired. Group 1 has not deleted its copy yet."""
+    controller = await rig.cluster(1, 2)
+    rig[1].fill(0)
+    rig[1].before(DeleteShard, silence)
+    await controller.move(0, 2)
+    await give_up(controller, 2)
+    return controller
+
+
+@on_fakes
+async def test_a_member_serves_its_frozen_copy_again_with_higher_versions_and_is_not_told_to_delete_it(rig):
+    controller = await frozen_copy_of_a_lost_shard(rig)
+    job = await recovery(rig, controller, order(2, to=[1, 3], held={0: 1}))
+    assert (await controller.cleaner.read_cleanup())[0].tasks == set()
+    await install(controller, 1, 3)
+    assert (await job.end(), await rig.owners(), rig[1].rows(0)) == (3, (1, 3, 1, 1), 1)
+    assert rig[1].got(RaiseFloor) == [(first_count(3), 0)]
+
+
+@pytest.mark.parametrize(
+    ("call", "trouble", "why"),
+    [
+        (Keep, NO, "does not keep shard 0"),
+        (RaiseFloor, NO, "does not raise the versions"),
+        (ListShards, NO, "does not list its shards"),
+        (ListShards, silence, "does not answer"),
+        (ListShards, None, "no longer has shard 0"),
+    ],
+)
+@on_fakes
+async def test_a_recovery_is_refused_if_the_member_cannot_serve_that_copy(rig, call, trouble, why):
+    controller = await frozen_copy_of_a_lost_shard(rig)
+    rig[1].before(call, trouble or (lambda: rig[1].box.do(DeleteShard(0, 2)) and None))
+    with pytest.raises(Refused, match=why):
+        await recover(controller, order(2, held={0: 1}), b"r", LEVEL)
+    assert (await controller.status()).next == 2
+
+
+@on_fakes
+async def test_the_first_request_for_a_group_excludes_others_until_it_is_cancelled(rig):
+    controller = await rig.cluster(1, 2, 3)
+    first, other = asked(b"a", 2), asked(b"b", 2, empty=False)
+    for request in (first, first._replace(id=b"same"), asked(b"c", 3)):
+        await give_up(controller, *request.lost, request=request)
+    assert [one.id for one in rig.solo.repairs().asked] == [b"a", b"c"]
+    with pytest.raises(Refused, match="recovery of group 2 from --empty is unfinished"):
+        await give_up(controller, 2, request=other)
+    with pytest.raises(Refused, match="another request came first"):
+        await recover(controller, order(2), b"", LEVEL)
+    controller.store.before("request/61", partial(trio.sleep, 1))
+    refusing = await rig.begin(controller.refuse, b"a", "it was cancelled")
+    with pytest.raises(Maybe, match="being cancelled"):
+        await recover(controller, order(2), b"a", LEVEL)
+    await refusing.end()
+    for again in (partial(give_up, controller, 2, request=first), partial(recover, controller, order(2), b"a", LEVEL)):
+        with pytest.raises(Refused, match="it was cancelled"):
+            await again()
+    await give_up(controller, 2, request=other)
+    job = await recovery(rig, controller, order(2), b"b")
+    await install(controller, 1)
+    await job.end()
+    with pytest.raises(Refused, match="is done"):
+        await give_up(controller, 2, request=asked(b"d", 2))
+
+
+# --- rebuilds --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("step", "owner"), [(Freeze, 1), (Install, 2)])
+@on_fakes
+async def test_a_rebuild_finds_the_target_of_a_move_through_its_source_and_stops_the_old_controllers(rig, step, owner):
+    old = await interrupted_move(rig, step, 1, 2)
+    rig.lose_controllers()
+    assert [await rebuild(rig, 1, request=request) for request in (b"r", b"r")] == [2 + GAP] * 2
+    assert (await rig.owners(), rig[owner].rows(0), rig[1].shards("frozen")) == ((owner, 2, 1, 2), 1, [])
+    assert ("the move of shard 0 is undone" in rig.solo.repairs().made[0].text) == (owner == 1)
+    assert "rebuilt" in str(await (await rig.begin(old.init_controller)).end())
+
+
+@on_fakes
+async def test_a_rebuild_is_for_empty_controllers_or_comes_right_after_another(rig):
+    controller = await rig.cluster(1, 2)
+    await give_up(controller, 7)
+    with pytest.raises(Refused, match="a rebuild is for empty ones"):
+        await rebuild(rig, 1, 2)
+    rig.lose_controllers()
+    assert [await rebuild(rig, 1, 2, 3) for _ in range(2)] == [1 + GAP, 1 + 2 * GAP]
+    assert rig.solo.repairs().made[0].text == "rebuilt from groups 1, 2, 3; without shards, and so no member: group 3"
+    await rig.controller().move(0, 2)
+    with pytest.raises(Refused, match="a rebuild is for empty ones"):
+        await rebuild(rig, 1, 2)
+
+
+@on_fakes
+async def test_a_rebuild_does_not_replace_an_unfinished_restore(rig):
+    await rig.controller().store.put(RESTORING, pack_restoring("a backup", [1]), 0)
+    with pytest.raises(Refused, match="restore of this cluster is not finished"):
+        await rebuild(rig, 1)
+
+
+@on_fakes
+async def test_a_rebuild_takes_the_level_of_the_groups_that_have_had_shards(rig):
+    rig.solo.level = LEVEL - 1
+    await rig.cluster(1)
+    rig[2].box.level = LEVEL
+    rig.solo.level = features.REPAIRS - 1
+    rig.lose_controllers()
+    with pytest.raises(Refused, match="a rebuild needs level"):
+        await rebuild(rig, 1, 2)
+    rig.solo.level = features.REPAIRS
+    rig[3].box.level = 1
+    await rebuild(rig, 1, 2, 3)
+    assert rig.solo.level == rig[3].box.level == LEVEL - 1
+
+
+@pytest.mark.parametrize("comes", ["during the survey", "after it", "never"])
+@on_fakes
+async def test_a_rebuild_waits_a_while_for_a_group_that_nobody_has_named(rig, comes):
+    await rig.cluster(1, 2)
+    rig.lose_controllers()
+    heard = {}
+    if comes == "during the survey":
+        rig[1].after(ListShards, partial(heard.update, peers(2)))
+    job = await rig.begin(partial(rebuild, rig, 1, heard=heard), wait_s=0.05 if "during" in comes else HEAR_S - 1)
+    if comes == "after it":
+        heard.update(peers(2))
+    result = await job.end(0.01 if "during" in comes else 2)
+    assert "has shards 1, 3: start the group" in str(result) if comes == "never" else result == 1 + GAP
+
+
+def denied():
+    raise Unavailable("the token is not accepted") from Denied("denied")
+
+
+@pytest.mark.parametrize(
+    ("trouble", "why"), [(silence, "no answer from group 2"), (NO, "does not list its shards"), (denied, "token")]
+)
+@on_fakes
+async def test_a_group_that_does_not_list_its_shards_stops_a_rebuild_before_anything_has_changed(rig, trouble, why):
+    old = await rig.cluster(1, 2)
+    rig.lose_controllers()
+    rig[2].before(ListShards, trouble)
+    with pytest.raises(Refused, match=why):
+        await rebuild(rig, 1, 2)
+    assert await old.move(0, 2) == 2
+
+
+@pytest.mark.parametrize("late", [False, True])
+@on_fakes
+async def test_a_group_that_answers_with_shards_is_not_left_out(rig, late):
+    await rig.cluster(1, 2)
+    rig.lose_controllers()
+    rig[2].before(ListShards, *[silence] * late)
+    with pytest.raises(Refused, match="group 2 answers, and has shards"):
+        await rebuild(rig, 1, 2, lost=[2])
+    assert bool(rig.solo.repairs().epoch) == late
+
+
+@on_fakes
+async def test_a_lost_group_whose_shards_are_all_elsewhere_is_retired_and_not_asked_again(rig):
+    await rig.cluster(1)
+    rig.lose_controllers()
+    await rebuild(rig, 1, 2, lost=[2])
+    assert rig.solo.repairs().retired == {2}
+    assert (
+        rig.solo.repairs()
+        .made[0]
+        .text.endswith("lost: group 2; no shard is missing, so what is lost is given up forever")
+    )
+    rig[2].down = True
+    assert await rebuild(rig, 1, 2) == 1 + 2 * GAP
+
+
+@on_fakes
+async def test_groups_that_are_left_out_wait_for_another_rebuild_or_one_recovery_of_all(rig):
+    await rig.cluster(1, 2, 3, 4)
+    rig.lose_controllers()
+    await rebuild(rig, 1, 2, lost=[3, 4])
+    assert rig.solo.repairs().made[0].text.endswith("lost: groups 3, 4; left for a recovery: shards 2, 3")
+    controller = rig.controller()
+    with pytest.raises(Refused, match="run `shardkv recover 3 4`"):
+        await give_up(controller, 3)
+    with pytest.raises(Refused, match=r"needs group [34], which is lost"):
+        await controller.leave([4])
+    await controller.move(0, 2)
+    await give_up(controller, 1)
+    await rebuild(rig, 2, 3, 4)
+    assert (await rig.config()).shards == (2, 2, 3, 4)
+
+
+@on_fakes
+async def test_a_frozen_copy_of_a_lost_shard_is_kept_until_a_recovery_has_brought_a_later_one(rig):
+    await interrupted_move(rig, Install, 1, 2)
+    rig.lose_controllers()
+    await rebuild(rig, 1, lost=[2])
+    controller = rig.controller()
+    assert await controller.cleaner.clean()
+    assert rig[1].shards("frozen") == [0]
+    await give_up(controller, 2)
+    job = await recovery(rig, controller, order(2, to=[3], highest=2))
+    await install(controller, 0, 1, 3)
+    assert await job.end() == 3 + GAP
+    assert (await controller.cleaner.read_cleanup())[0].tasks == {CleanupTask(1, 0, 2)}
+
+
+def serving(num, brought_by):
+    return Holding(State.SERVING, num, brought_by, None, 0)
+
+
+def frozen(num, to, brought_by=1):
+    return Holding(State.FROZEN, num, brought_by, to, 0)
+
+
+def deleted(num, to=None, brought_by=0):
+    return Holding(State.DELETED, num, brought_by, to, 0)
+
+
+@pytest.mark.parametrize(
+    ("records", "lost", "owner"),
+    [
+        ([frozen(5, 0)], [], 1),
+        ([deleted(5, 0, 1)], [], 0),
+        ([deleted(5, 0, 1)], [9], 9),
+        ([deleted(5, 2, 1), None], [], None),
+        ([None], [], None),
+        ([frozen(5, 2), deleted(5)], [9], 1),
+        ([frozen(5, 2), deleted(4)], [], None),
+        ([frozen(5, 2), deleted(6)], [], 1),
+        ([frozen(5, 2), deleted(6)], [9], 9),
+        ([frozen(5, 2), deleted(6, 3, 5), None], [], None),
+        ([frozen(5, 2), deleted(6, 3, 4), None], [], 1),
+        ([frozen(5, 2), deleted(6, 8, 4)], [], None),
+        ([frozen(5, 2), deleted(6), deleted(5, 8, 4)], [], 1),
+        ([frozen(5, 8), deleted(6, 9)], [9], None),
+        ([frozen(5, 9)], [8, 9], 9),
+        ([serving(5, 5), serving(5, 1)], [], 2),
+        ([frozen(5, 2), serving(5, 5)], [], 2),
+    ],
+)
+def test_a_frozen_or_deleted_shard_gets_an_owner_only_if_no_later_copy_can_exist(records, lost, owner):
+    addresses = {gid: (f"at-{gid}",) for gid in range(1, 10)}
+    found = {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in enumerate(records, 1)}
+    if owner is None:
+        with pytest.raises(Unclear):
+            decide(1, found, lost)
+    else:
+        assert decide(1, found, lost).owners == [owner]
