@@ -34,7 +34,7 @@ ELSEWHERE = {
     "simulated-network.md": "tests/tools/simnet/test_page.py",
     "testing-asyncio.md": "tests/tools/simnet/test_page.py",
     "simulated-disks.md": "tests/tools/simnet/test_page.py",
-    "testing-with-shardkv.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
+    "other-test-tools.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",
     "recipes.md": "tests/tools/loading/test_recipes.py",
     "redis.md": "tests/tools/cluster/test_redis_programs.py",
@@ -47,7 +47,7 @@ STORIES = ("what-happened.md",)
 CLUSTER = ("inspect.md", "point-in-time.md", "disk-failure.md", "backup.md", "moving-shards.md")
 """Pages on a running cluster in shardkv-data, in an order in which one cluster does for all."""
 
-NEEDS = {"crash-sweeps.md": "strace", "powercut.md": "strace", "testing-servers.md": "strace"}
+NEEDS = {"crash-sweeps.md": "strace", "powercut.md": "strace"}
 """Pages that need a program which may be missing."""
 
 OWN_ADDRESSES = (
@@ -102,6 +102,7 @@ NOT_RUN = {
 
 SHORTER = {
     "pytest test_5d.py": "pytest test_5d.py -k sim-3",
+    "pytest test_leave.py": "pytest test_leave.py -k '[sim'",
     "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
     "--faults kill --minutes 0.1": "--faults kill-one --cycles 3",

@@ -123,7 +123,6 @@ TABLES = {
         "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
     ),
     "size": Table("shardkv bench scale --quick --parts growth --keys 10000,100000,400000 --json", size),
-    "groups": Table(f"{MEASURE}many_groups 10:160 100:1600"),
     "demo": Table(
         f"{MEASURE}demo_picture",
         lambda _: "![The output of shardkv demo --peers 3](../demo.svg)",

@@ -1,4 +1,4 @@
-"""The pytest plugin. `docs/testing/testing-with-shardkv.md` shows its use.
+"""The pytest plugin. `docs/reference/pytest.md` lists its fixtures, markers and options.
 
     world             a simulated network for any Trio program
     shardkv_sim       runs an async function in a simulated world, in virtual time, from a seed

@@ -39,7 +39,7 @@ from shardkv.tools.sim.watch import Watch
 from tests.reference.pages import api_source
 from tests.tools.installed import CHECKOUT, Install
 
-PAGE = (CHECKOUT / "docs/testing/testing-with-shardkv.md").read_text(encoding="utf-8")
+PAGE = (CHECKOUT / "docs/reference/other-test-tools.md").read_text(encoding="utf-8")
 EXAMPLES = CHECKOUT / "docs/examples"
 
 
@@ -69,7 +69,7 @@ STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*
 
 
 @pytest.mark.process
-@pytest.mark.system  # twelve runs of pytest
+@pytest.mark.system  # five runs of pytest
 def test_the_page_is_true(installed: Install, tmp_path: Path) -> None:
     """A reader's files and commands, in the order of the page. A command with the comment `fails` fails, and says how to
     repeat the failure."""
@@ -88,8 +88,8 @@ def test_the_page_is_true(installed: Install, tmp_path: Path) -> None:
                 assert (repeat, trace) in failures(installed.pytest(repeat, tmp_path).stdout), (
                     "it is the same run again"
                 )
-            ran.append(command)
-    assert len(ran) >= 8 and nobody_runs(tmp_path) == 4  # each run deletes the directories of the one before
+            ran.append(nobody_runs(tmp_path))
+    assert len(ran) == 5 and ran[:2] == [4, 3]  # each run deletes the directories of the one before
 
 
 def failures(output: str) -> list[tuple[str, str]]:

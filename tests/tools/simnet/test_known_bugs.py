@@ -1,4 +1,4 @@
-"""Known bugs in older releases of libraries are found again, by the seeds that docs/testing/simulated-network.md names;
+"""Known bugs in older releases of libraries are found again, by the seeds that docs/internals/crash-tests.md names;
 the releases of today pass. The old ones come from the package registry."""
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BUGS = {
     "test_a_server_outlives_its_clients": "hypercorn==0.15.0 wsproto==1.2.0 h11==0.14.0",
     "test_sending_while_the_other_side_closes": "trio-websocket==0.10.0 wsproto==1.2.0 h11==0.14.0 exceptiongroup==1.2.2",
 }
-PAGE = (CHECKOUT / "docs/testing/simulated-network.md").read_text(encoding="utf-8")
+PAGE = (CHECKOUT / "docs/internals/crash-tests.md").read_text(encoding="utf-8")
 
 
 def named_seeds(test: str) -> list[int]:

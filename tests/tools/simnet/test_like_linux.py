@@ -2,7 +2,7 @@
 
 A program talks only to ports that its own sockets hold, on the loopback. The kernel has delivered a packet when the call
 returns; in the world, time passes after each call. What the programs leave out is in
-`docs/testing/simulated-network.md`, as a difference.
+`docs/reference/world.md`, as a difference.
 """
 
 from __future__ import annotations

@@ -68,13 +68,58 @@ def test_the_example_of_the_readme_needs_both_of_its_syncs() -> None:
             run_example(text.replace(sync, "pass"), "test_note.py")
 
 
-def test_the_report_is_that_of_the_page() -> None:
+CURRENT = """\
+import os
+from pathlib import Path
+
+from shardkv.testing import check_crashes
+
+
+def sync(path):
+    fd = os.open(path, os.O_RDONLY)
+    os.fsync(fd)
+    os.close(fd)
+
+
+def save(name, text):
+    Path(name).write_text(text)
+    sync(name)
+    Path("CURRENT.new").write_text(name)
+    sync("CURRENT.new")
+    os.replace("CURRENT.new", "CURRENT")
+    sync(".")
+
+
+def check(returned):
+    text = Path(Path("CURRENT").read_text()).read_text()
+    assert text in (["new"] if returned else ["old", "new"])
+
+
+def test_save():
+    check_crashes(lambda: save("v2", "new"), setup=lambda: save("v1", "old"), check=check)
+"""
+
+REPORT = """\
+the check fails after a power cut: FileNotFoundError: [Errno 2] No such file or directory: 'v2'
+  program crashes in fsync, at test_current.py:9 (sync). Its file calls until then:
+    LOST  open v2                           test_current.py:14 (save)
+          write v2 (3 bytes at 0)           test_current.py:14 (save)
+          fsync v2                          test_current.py:9 (sync)
+          open CURRENT.new                  test_current.py:16 (save)
+          write CURRENT.new (2 bytes at 0)  test_current.py:16 (save)
+          fsync CURRENT.new                 test_current.py:9 (sync)
+          replace CURRENT.new -> CURRENT    test_current.py:18 (save)
+  after the crash: v2 is gone
+  a copy of that folder: /tmp/world-0lzvmx3p/program.crash-1
+
+9 of 9 points of program, all 32 disk states; the test fails at 1 point"""
+
+
+def test_the_report_shows_a_new_file_that_is_lost_behind_a_rename() -> None:
     with pytest.raises(AssertionError) as raised:
-        run_example(example("docs/testing/simulated-crashes.md", "test_current.py"), "test_current.py")
-    assert (
-        re.sub(r"/\S+/", "/tmp/world-0lzvmx3p/", str(raised.value))
-        in (ROOT / "docs/testing/simulated-crashes.md").read_text()
-    )
+        run_example(CURRENT, "test_current.py")
+    assert re.sub(r"/\S+/", "/tmp/world-0lzvmx3p/", str(raised.value)) == REPORT
+    run_example(CURRENT.replace("    sync(name)", '    sync(name); sync(".")'), "test_current.py")
 
 
 def test_a_correct_function_passes_and_leaves_nothing_behind(temporary) -> None:
