@@ -1,7 +1,7 @@
 """The reserve: disk space that a database owns, so that no other program can take it from a commit.
 
 The reserve is allocated after the end of `data.mdb`, and does not change the file's length. Commits grow into it, and it is
-refilled while the disk has space. It outlives its process, so a peer can start on a full disk.
+refilled while the disk has space. It outlives its process.
 
 **The rule of this module**: a commit begins only if `Reserve.lacks` finds space for it. LMDB does not tell how many pages a
 commit will write, so that is an estimate (`_need`). A commit that fails all the same is fatal.
