@@ -60,10 +60,7 @@ NOT_RUN = {
     "minutes or hours; tests/tools/chaos runs short campaigns": (
         "shardkv chaos --minutes 1 --faults kill,partition --seed 7",
         "shardkv chaos --cycles 30 --peers 5",
-        "shardkv chaos --bulk 2.5",
-        "shardkv chaos --system crash:Notes --minutes 1",
-        "shardkv chaos --minutes 60 --bulk 2.2 --clients 2 --seed 131 --report heavy",
-        "make chaos",
+        "shardkv chaos --minutes 60 --bulk 2.2 --report heavy",
         "shardkv chaos --sum heavy",
     ),
     "minutes or hours; the page's first command is a short `bench kv`, tests/tools/bench runs the others' parts": (

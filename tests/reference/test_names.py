@@ -83,7 +83,9 @@ FILES = {
 
 
 def defaults(heading: str) -> dict[str, str]:
-    return {code(key)[0]: default for key, default, *_ in rows("settings.md", heading)}
+    found = {code(key)[0]: default for key, default, *_ in rows("settings.md", heading)}
+    shared = re.search(r"as in the file of a peer: (.*?)\n\n", section("settings.md", heading), re.DOTALL)
+    return found | {key: defaults("The file of a peer")[key] for key in code(shared[1] if shared else "")}
 
 
 @pytest.mark.parametrize("kind", FILES)
