@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import codecs
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -16,15 +18,28 @@ import shardkv
 from shardkv.client.api import Client
 from shardkv.errors import leaves
 from shardkv.replies import Row
+from shardkv.store.multi_process import why_not_shareable
 from shardkv.tools.cli.common import client_options, one_line_errors, put_out, status_line, told_to_end
 from shardkv.tools.cli.data import has_store, print_row, report_write, wall_ms, with_client
 from shardkv.tools.common.failure import MAYBE, USAGE, Failure, fail, warn
 from shardkv.tools.loading.csv_rows import Columns
 from shardkv.tools.loading.duplicates import check_file
 from shardkv.tools.loading.reader import read_batches
-from shardkv.tools.loading.rows import InputRow
+from shardkv.tools.loading.rows import InputRow, Notes
 from shardkv.tools.loading.writer import Counts, Writer
 from shardkv.user_files import BadText
+
+
+def _encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
+    """None for Unicode, whose forms the reader tells apart."""
+    try:
+        if name is None or codecs.lookup(name).name.startswith(("utf-8", "utf-16", "utf-32")):
+            return None
+        if b"a,\\n\r\n".decode(name) == "a,\\n\r\n":
+            return name
+    except (LookupError, ValueError):
+        pass
+    raise click.BadParameter(f"{name!r:.40} is no known encoding that extends ASCII, such as windows-1252")
 
 
 @click.command()
@@ -40,6 +55,15 @@ from shardkv.user_files import BadText
 @click.option("--key-column", default="key", show_default=True, metavar="NAME", help="The CSV column of the keys.")
 @click.option(
     "--value-column", default="value", show_default=True, metavar="NAME", help="The CSV column of the values."
+)
+@click.option(
+    "--quoting",
+    type=click.Choice(["csv", "none", "backslash"]),
+    help="Fields have CSV's quotes, none (sqlite3, psql -A), or backslash escapes (mysql, PostgreSQL's COPY). "
+    "Default: csv, with a warning if in doubt.",
+)
+@click.option(
+    "--encoding", metavar="NAME", callback=_encoding, help="For text that is not Unicode, such as windows-1252."
 )
 @client_options
 def load(
@@ -67,15 +91,16 @@ def load(
         print_row(row, as_json)
 
     writer = Writer(wall_ms, options["keep_existing"], options["skip_locks"], preview if dry_run else None)
-    counts = writer.counts
+    counts, notes = writer.counts, Notes()
     told_to_end()
     try:
-        with one_line_errors(), _opened(file) as stream, status_line(enabled=not dry_run) as show:
-            total = _checked(stream, columns, show) if stream.seekable() else None
+        with one_line_errors(), _opened(file) as stream, _reported(notes), status_line(enabled=not dry_run) as show:
+            read = partial(read_batches, stream, columns, quoting=options["quoting"], encoding=options["encoding"])
+            total = _checked(stream, read, show) if stream.seekable() else None
             if create and not has_store(folder):
-                with shardkv.open_sync(folder) as new:
+                with shardkv.open_sync(folder, shared=not why_not_shareable(folder / "state")) as new:
                     new.get(b"", None)  # the first call creates it
-            batches = read_batches(stream, columns, warn)
+            batches = read(notes if total is None else Notes())
             with_client(folder, connect, options["deadline"], lambda kv: _pump(kv, batches, writer, total, show))
     except KeyboardInterrupt:
         raise KeyboardInterrupt(_so_far(Counts() if dry_run else counts)) from None
@@ -96,18 +121,30 @@ def _opened(file: str) -> AbstractContextManager[BinaryIO]:
     return nullcontext(getattr(sys.stdin.buffer, "raw", sys.stdin.buffer))
 
 
-def _checked(stream: BinaryIO, columns: Columns, show: Callable[[str], None]) -> int:
-    """Check a file, rewind it, and return the number of its rows."""
-    start = stream.tell()
+@contextmanager
+def _reported(notes: Notes) -> Iterator[None]:
+    """Also after a failure, because rows may have been written."""
+    try:
+        yield
+    finally:
+        for text in notes.take():
+            warn(text)
 
-    def read() -> Iterator[list[InputRow]]:
+
+def _checked(stream: BinaryIO, read: Callable[[Notes], Iterator[list[InputRow]]], show: Callable[[str], None]) -> int:
+    """Check a file, print its warnings, rewind it, and return the number of its rows."""
+    start, notes = stream.tell(), Notes()
+
+    def from_start() -> Iterator[list[InputRow]]:
         stream.seek(start)
-        for batch in read_batches(stream, columns, lambda note: None):
+        notes.take()
+        for batch in read(notes):
             show(f"checking line {batch[-1][0]:,}")
             yield batch
 
-    total = check_file(read)
-    show("")
+    total = check_file(from_start)
+    with _reported(notes):
+        show("")
     stream.seek(start)
     return total
 

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from shardkv.tools.common.json_rows import from_base64
-from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow
+from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow, Notes
 from shardkv.user_files import BadLine, BadText, without_secrets
 
 DELIMITERS = ",;\t|"
 HEADER_LINES = 20
 """The header must be among this many lines."""
+
+_ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
+"""What PostgreSQL and MySQL write after a backslash, and what it means. `N` is NULL."""
+_QUOTES = "quotes are removed as in CSV: use --quoting none to keep them, or --quoting csv to confirm"
+_BACKSLASHES = "backslashes are kept: use --quoting backslash if they are escapes, or --quoting none or csv to confirm"
+_OPEN_HEADER = (
+    "a header cell has an open quote, but the next line is read as a row: use --quoting csv if the cell goes on"
+)
 
 
 class Columns(NamedTuple):
@@ -30,6 +39,7 @@ class _Header(NamedTuple):
     is_spaced: bool
     """A space follows each delimiter, so it is no part of the data."""
     names: list[str]
+    text: str
 
     def column(self, name: str) -> int | None:
         """The position of the column with this name, plain or in base64."""
@@ -39,54 +49,147 @@ class _Header(NamedTuple):
         return found[0] if found else None
 
 
-def csv_rows(lines: Iterator[str], first: int, columns: Columns, note: Callable[[str], None]) -> Iterator[InputRow]:
+def csv_rows(
+    lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: Notes
+) -> Iterator[InputRow]:
     """The rows below the header. `lines` have their ends, and begin at line `first`. Raises `BadText`."""
     csv.field_size_limit(LINE_CHARACTERS)
-    header = _find_header(lines, first, columns, note)
+    header = _find_header(lines, first, columns, quoting, notes)
     used = key_at, value_at, expiry_at = [header.column(name) for name in (*columns, "expires_ms")]
     assert key_at is not None and value_at is not None
     if ignored := [name for at, name in enumerate(header.names) if name and at not in used]:
-        note(f"these columns are not loaded: {without_secrets(', '.join(ignored)):.200}")
-    key_name, value_name, width = header.names[key_at], header.names[value_at], len(header.names)
-    to_key, to_value = _decoder(key_name), _decoder(value_name)
-    reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.is_spaced, strict=True)
-    line = below = header.line + 1
-    has_warned = False
+        names = without_secrets(" ".join(", ".join(ignored).split()))
+        notes.add(header.line, f"these columns are not loaded: {names:.200}; see --key-column and --value-column")
+    key_name, value_name = header.names[key_at], header.names[value_at]
+    to_key, to_value = (_decoder(name, header.line, notes) for name in (key_name, value_name))
+    table = _Table(header, quoting, key_at, value_at, notes)
     try:
-        for cells in reader:
-            if (len(cells) == width and cells[key_at].strip()) or _has_data(cells, header, key_at):
-                key, value = cells[key_at], cells[value_at]
-                if key != key.strip() or key[0] == "\ufeff":
-                    raise BadText("the key begins or ends with white space: remove it, or use JSON Lines to keep it")
-                if key.lower() == key_name and _name(value) == value_name:
-                    raise BadText("the header is repeated: remove this line")
-                last = header.line + reader.line_num
-                if last > line and not has_warned and (has_warned := _may_hide_rows(cells, header)):
-                    note(f"lines {line} to {last} are read as one row: check that its quotes are intended")
-                yield line, to_key(key), to_value(value), None if expiry_at is None else _expiry(cells[expiry_at])
-            line = below + reader.line_num
-    except csv.Error as error:
-        raise BadText(f'line {line}: unbalanced quotes ({error}); inside a quoted field, write " as ""') from None
+        for cells in table.rows(lines):
+            key, value = cells[key_at], cells[value_at]
+            if key != key.strip() or key[0] == "\ufeff":
+                raise BadText("the key begins or ends with white space: remove it, or use JSON Lines to keep it")
+            if key.lower() == key_name and _name(value) == value_name:
+                raise BadText("the header is repeated: remove this line")
+            yield table.line, to_key(key), to_value(value), None if expiry_at is None else _expiry(cells[expiry_at])
     except BadLine:  # it is from `lines`, which reads ahead
         raise
     except BadText as error:
-        raise BadText(f"line {line}: {error}") from None
+        hint = f"; {_OPEN_HEADER}" if not quoting and _is_open(header.text) else ""
+        raise BadText(f"line {table.line}: {error}{hint}") from None
 
 
-def _has_data(cells: list[str], header: _Header, key_at: int) -> bool:
-    """False for an empty row. Raises `BadText` if the cells do not fit the header."""
-    width = len(header.names)
-    if not "".join(cells).strip(BLANK):
-        return False
-    if len(cells) < width:
-        raise BadText(f"the row has only {len(cells)} of the header's {width} fields")
-    if "".join(cells[width:]).strip():
-        raise BadText(
-            f"{len(cells)} fields, but the header has {width}: quote a field that contains {header.delimiter!r}"
-        )
-    if not cells[key_at].strip():
-        raise BadText("the key is empty")
-    return True
+class _Table:
+    """Divides lines into fields, and notes what is dropped or could be read in another way."""
+
+    def __init__(self, header: _Header, quoting: str | None, key_at: int, value_at: int, notes: Notes) -> None:
+        self.header, self.quoting, self.key_at, self.value_at, self.notes = header, quoting, key_at, value_at, notes
+        self.line = header.line + 1
+        """Where the current row begins."""
+        self.raw: list[str] = []
+        self.is_plain = quoting in ("none", "backslash")
+        self.may_be_plain = not quoting and '"' not in header.text
+        # Databases write tabs and bars without quoting. With commas, only a bare quote casts doubt on the others.
+        self.is_doubtful = self.may_be_plain and header.delimiter in "\t|"
+        if not self.is_doubtful:
+            notes.muted.add(_QUOTES)
+        self.ends_in_lf = not header.text.endswith(("\r", "\r\n"))
+        self.fields = len(_cells(header.text.rstrip("\r\n") + "x", header.delimiter))  # with the empty ones at its end
+
+    def rows(self, lines: Iterator[str]) -> Iterator[list[str]]:
+        """The rows that are not empty. Raises `BadText`."""
+        header, raw, width = self.header, self.raw, len(self.header.names)
+        delimiter, unnamed = header.delimiter, [at for at, name in enumerate(header.names) if not name]
+        style: dict[str, Any] = {"quotechar": None, "escapechar": "\\"} if self.is_plain else {}
+        is_spaced = header.is_spaced and not self.is_plain
+        reader = csv.reader(self._source(lines), delimiter=delimiter, skipinitialspace=is_spaced, strict=True, **style)
+        try:
+            for cells in reader:
+                if (len(cells) == width and cells[self.key_at].strip()) or self._fit(cells):
+                    if unnamed and any(cells[at] for at in unnamed):
+                        self._note("a column without a name is not loaded: name it for --key-column or --value-column")
+                    self._check("".join(raw), cells)
+                    yield cells
+                self.line += len(raw)
+                raw.clear()
+        except csv.Error as error:
+            if self.is_plain:
+                raise BadText(f"the row is incomplete or too long ({error})") from None
+            advice = 'inside a quoted field, write " as ""; for an export without quoting, use --quoting none'
+            raise BadText(f"unbalanced quotes ({error}); {advice}") from None
+
+    def _note(self, text: str) -> None:
+        self.notes.add(self.line, text)
+
+    def _source(self, lines: Iterator[str]) -> Iterator[str]:
+        """Without quotes, `csv` gets a backslash before each character that it must not interpret."""
+        for line in lines:
+            self.raw.append(line)
+            if self.is_plain:
+                line = line.replace("\\", "\\\\") if self.quoting == "none" else line
+                line = line.replace("\r", "\\r") if self.ends_in_lf else line  # then it ends no row
+                line = re.sub(r"(?s)\\(.?)", _unescaped, line) if "\\" in line else line
+                line += "" if self.raw[-1].endswith(("\r", "\n")) else "\n"
+            yield line
+
+    def _fit(self, cells: list[str]) -> bool:
+        """Make the cells fit the header, or raise `BadText`. False for an empty row."""
+        width, delimiter = len(self.header.names), self.header.delimiter
+        if not "".join(cells).strip(BLANK):
+            if self.is_doubtful or self.quoting == "none":
+                self._note("an empty row is skipped: if it ends the value above, export as CSV and use --quoting csv")
+            return False
+        if len(cells) == 1 and re.fullmatch(r"\(\d+ rows?\)", cells[0]) and self.quoting == "none":
+            self._note("psql's count of rows is skipped")
+            return False
+        if len(cells) < width:
+            hint = "; without quoting, a value cannot have a line break" * (self.is_doubtful or self.quoting == "none")
+            raise BadText(f"the row has only {len(cells)} of the header's {width} fields{hint}")
+        if not cells[self.key_at].strip():
+            raise BadText("the key is empty")
+        if len(cells) > 2 and self.quoting == "none" and (self.fields, self.value_at) == (2, 1):
+            self._note(
+                f"the first {delimiter!r} ends the key, and the others are in the value: check that no key has one"
+            )
+            cells[1:] = [delimiter.join(cells[1:])]
+        elif "".join(cells[width:]).strip() or (self.is_plain and len(cells) > self.fields):
+            advice = "export it as CSV" if self.is_plain else f"quote a field that contains {delimiter!r}"
+            advice += ", or for two columns without quoting, use --quoting none" * (self.may_be_plain and width == 2)
+            raise BadText(f"{len(cells)} fields, but the header has {width}: {advice}")
+        elif len(cells) > self.fields:
+            self._note("blank fields beyond the header's are dropped: use --quoting none if they are part of the value")
+        return True
+
+    def _check(self, text: str, cells: list[str]) -> None:
+        """Compare the cells with the text that they were read from."""
+        header, key_at, value_at = self.header, self.key_at, self.value_at
+        if self.is_plain:
+            if self.ends_in_lf and text.endswith("\r\n"):
+                self._note("the carriage return at the end is kept, because the header has none: check the line ends")
+            if self.quoting == "backslash" and not cells[value_at] and "\\N" in text:
+                self._note("NULL (\\N) is loaded as an empty value")
+            return
+        if '"' in text:
+            if len(self.raw) > 1 and not self.quoting and _may_hide_rows(cells, header):
+                self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
+            if self.may_be_plain:
+                split = text.rstrip("\r\n").split(header.delimiter)
+                if len(split) != len(cells) or split[key_at] != cells[key_at] or split[value_at] != cells[value_at]:
+                    self._note(_QUOTES)
+                if '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells):
+                    self.notes.muted.discard(_QUOTES)
+        if header.is_spaced and f"{header.delimiter} " in text:
+            self._note("spaces after delimiters are dropped, as in the header: use --quoting none to keep them")
+        if self.is_doubtful:
+            if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[key_at]} {cells[value_at]}"):
+                self._note(_BACKSLASHES)
+            if self.ends_in_lf and text.endswith(("\r", "\r\n")):
+                self._note("a carriage return is dropped: use --quoting none to keep it, or --quoting csv to confirm")
+
+
+def _unescaped(found: re.Match[str]) -> str:
+    if found[1] not in _ESCAPES and found[1] != "N":
+        raise BadText(f"a backslash before {found[1]!r} is no escape: if backslashes are data, use --quoting none")
+    return "" if found[1] == "N" else "\\" + _ESCAPES[found[1]]
 
 
 def _may_hide_rows(cells: list[str], header: _Header) -> bool:
@@ -98,8 +201,14 @@ def _may_hide_rows(cells: list[str], header: _Header) -> bool:
     )
 
 
-def _decoder(name: str) -> Callable[[str], bytes]:
-    return (lambda text: from_base64(name, text)) if name.endswith("_base64") else str.encode
+def _decoder(name: str, line: int, notes: Notes) -> Callable[[str], bytes]:
+    if not name.endswith("_base64"):
+        return str.encode
+    if name not in ("key_base64", "value_base64"):
+        notes.add(
+            line, f"the column {name!r:.60} is decoded from base64 because of its name: rename it to keep the text"
+        )
+    return lambda text: from_base64(name, text)
 
 
 def _expiry(cell: str) -> int | None:
@@ -127,29 +236,38 @@ def _cells(line: str, delimiter: str) -> list[str]:
     return cells
 
 
-def _find_header(lines: Iterator[str], first: int, columns: Columns, note: Callable[[str], None]) -> _Header:
-    above: list[str] = []
-    for number, line in enumerate(islice(lines, HEADER_LINES), first):
+def _is_open(text: str) -> bool:
+    """Whether it ends within a quoted field."""
+    return text.count('"') % 2 == 1 and bool(re.search(rf'(?:^|[{DELIMITERS}]) *"(?:[^"]|"")*+\Z', text))
+
+
+def _find_header(lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: Notes) -> _Header:
+    above: list[tuple[int, str]] = []
+    numbered = enumerate(islice(lines, HEADER_LINES), first)
+    for number, line in numbered:
+        while quoting == "csv" and _is_open(line) and (more := next(numbered, None)):
+            number, line = more[0], line + more[1]
         for delimiter in DELIMITERS:
             names = [*map(_name, _cells(line, delimiter))]
             if all(set(_spellings(name)) & set(names) for name in columns):
-                _check_titles(above, first, delimiter, note)
+                _check_titles(above, number, delimiter, notes)
+                if not quoting and _is_open(line):
+                    notes.add(number, _OPEN_HEADER)
                 spaces = sum(unquoted.count(f"{delimiter} ") for unquoted in line.split('"')[::2])
-                return _Header(number, delimiter, spaces >= max(len(names) - 1, 1), names)
-        above.append(line)
+                return _Header(number, delimiter, spaces >= max(len(names) - 1, 1), names, line)
+        above.append((number, line))
     raise BadText(
         f"line {first} is neither a JSON object nor a CSV header with the columns {columns.key!r} and {columns.value!r}: "
         "add a header, or name the columns with --key-column and --value-column"
     )
 
 
-def _check_titles(above: list[str], first: int, delimiter: str, note: Callable[[str], None]) -> None:
+def _check_titles(above: list[tuple[int, str]], header_line: int, delimiter: str, notes: Notes) -> None:
     """A title is one cell. More may be data: sorting a sheet can move its header down."""
-    for number, line in enumerate(above, first):
+    for number, line in above:
         filled = sum(bool(cell.strip()) for cell in _cells(line, delimiter))
         if filled > 1:
-            raise BadText(
-                f"line {number} may be data, but the header is in line {first + len(above)}: move or remove it"
-            )
+            advice = "use --quoting csv if it is part of the header" if _is_open(line) else "move or remove it"
+            raise BadText(f"line {number} may be data, but the header is in line {header_line}: {advice}")
         if filled and not line.startswith("sep="):  # Excel's hint
-            note(f"line {number} is above the header, and is not loaded")
+            notes.add(number, "text above the header is not loaded")

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import chain
 from typing import BinaryIO
 
 from shardkv.tools.common.json_rows import parse_row
 from shardkv.tools.loading.csv_rows import Columns, csv_rows
-from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow, batches_of
-from shardkv.user_files import BadText, exact_lines
+from shardkv.tools.loading.decoding import decoded_lines
+from shardkv.tools.loading.rows import BLANK, InputRow, Notes, batches_of
+from shardkv.user_files import BadText
 
 
-def read_batches(stream: BinaryIO, columns: Columns, note: Callable[[str], None]) -> Iterator[list[InputRow]]:
-    """`note` is told what is ignored. Raises `BadText`, which names the line, and `OSError`."""
-    lines = exact_lines(stream, LINE_CHARACTERS)
+def read_batches(
+    stream: BinaryIO, columns: Columns, notes: Notes, quoting: str | None = None, encoding: str | None = None
+) -> Iterator[list[InputRow]]:
+    """`notes` is told what is dropped or ambiguous. Raises `BadText`, which names the line, and `OSError`."""
+    lines = decoded_lines(stream, encoding, notes)
     number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_empty(line)), (0, ""))
     if not first:
         return
@@ -23,22 +26,25 @@ def read_batches(stream: BinaryIO, columns: Columns, note: Callable[[str], None]
         raise BadText(f"line {number}: remove the lines with ```, which are Markdown")
     if sign == "[":
         raise BadText(f"line {number}: a JSON array, not one object per line: convert it with `jq -c '.[]'`")
-    if sign == "{" and columns != Columns():
-        raise BadText(f"line {number}: this is JSON, and --key-column and --value-column are only for CSV")
+    if sign == "{" and (quoting or columns != Columns()):
+        raise BadText(f"line {number}: this is JSON, and --key-column, --value-column and --quoting are only for CSV")
     if sign == "{":
         yield from batches_of(_json_rows(lines, number))
     else:
-        yield from batches_of(csv_rows(_checked_end(lines, not stream.seekable(), note), number, columns, note))
+        lines = _checked_end(lines, number, not stream.seekable(), notes)
+        yield from batches_of(csv_rows(lines, number, columns, quoting, notes))
 
 
-def _checked_end(lines: Iterator[str], is_pipe: bool, note: Callable[[str], None]) -> Iterator[str]:
+def _checked_end(lines: Iterator[str], first: int, is_pipe: bool, notes: Notes) -> Iterator[str]:
     """A CSV row that is cut off still parses. That is no error, because some spreadsheets omit the last line break."""
-    for line in lines:
+    for number, line in enumerate(lines, first):
         if line[-1] in "\r\n":
             yield line
         else:
             if is_pipe and not _is_empty(line):
-                note("the input ends without a line break: check that its last row is complete")
+                notes.add(number, "the input ends without a line break: check that its last row is complete")
+            if line[-1] == "\x1a" and not _is_empty(line):
+                notes.add(number, "the Ctrl-Z at the end is dropped: to keep it, add a line break")
             yield line.removesuffix("\x1a")
 
 

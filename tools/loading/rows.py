@@ -18,6 +18,28 @@ BLANK = " \t\r\n\x1a\ufeff"
 """A line of only these is empty. Some Windows programs end a file with Ctrl-Z."""
 
 
+class Notes:
+    """The warnings about one input. Each text is reported once, with its first line and a count."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, list[int]] = {}
+        self.muted: set[str] = set()
+        """These are counted, but not reported."""
+
+    def add(self, line: int, text: str) -> None:
+        """Count one case."""
+        self._found.setdefault(text, [line, -1])[1] += 1
+
+    def take(self) -> list[str]:
+        """The warnings since the last call."""
+        found, self._found = self._found.copy(), {}  # a thread may still read a pipe
+        return [
+            f"line {line}{f' and {more:,} more' if more else ''}: {text}"
+            for text, (line, more) in found.items()
+            if text not in self.muted
+        ]
+
+
 def batches_of(rows: Iterable[InputRow]) -> Iterator[list[InputRow]]:
     """Raises `BadText` for a row that no store would accept."""
     batch: list[InputRow] = []

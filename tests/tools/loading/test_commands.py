@@ -15,7 +15,7 @@ from click.testing import CliRunner
 import shardkv
 from shardkv import methods
 from shardkv.codes import Code, error
-from shardkv.tools.cli import data
+from shardkv.tools.cli import data, load
 from shardkv.tools.cli.main import cli
 from shardkv.tools.common.json_rows import json_row
 from shardkv.tools.loading import rows
@@ -104,6 +104,32 @@ def test_a_bad_file_writes_nothing_and_a_bad_pipe_says_what_it_wrote(monkeypatch
     assert "bad: line 27" in said and "nothing was written" in said and not Path("store").exists()
     said = run("load - --dir store --create", text, code=2).stderr
     assert "line 27" in said and "20 rows written" in said and "up to line 21" in said and len(stored()) == 20
+
+
+def test_the_options_reach_a_file_and_each_warning_is_printed_once():
+    Path("rows").write_bytes('key|value\nb|"€"\na|"x"\n'.encode("cp1252"))  # unsorted, so it is read three times
+    assert "--encoding windows-1252" in run("load rows --dir store --create", code=2).stderr
+    (warning,) = run("load rows --dir store --create --encoding windows-1252").stderr.splitlines()
+    assert "line 2 and 1 more" in warning and stored() == {"a": "x", "b": "€"}
+    assert run("load rows --dir store --encoding windows-1252 --quoting none").stderr == ""
+    assert stored() == {"a": '"x"', "b": '"€"'}
+    for name in ("nothing", "hex", "cp037", "unicode_escape"):
+        assert "no known encoding" in run(f"load rows --dir store --encoding {name}", code=2).stderr
+
+
+@pytest.mark.parametrize(("end", "code"), [("", 0), ("b\n", 2)])
+def test_a_pipe_gets_its_warnings_even_if_it_fails(monkeypatch, end, code):
+    monkeypatch.setattr(rows, "BATCH_ROWS", 1)
+    said = run("load - --dir store --create --encoding utf8", f'key|value\na|"é"\n{end}', code).stderr
+    assert said.count("line 2: quotes are removed") == 1 and stored() == {"a": "é"}
+
+
+def test_a_store_is_created_although_another_load_has_just_opened_it(monkeypatch):
+    monkeypatch.setattr(load, "has_store", lambda folder: False)  # the other one came after this look
+    with shardkv.open_sync("store", shared=True) as kv:
+        kv.put("theirs", b"1")
+        run("load - --dir store --create", "key,value\nours,2\n")
+    assert stored() == {"theirs": "1", "ours": "2"}
 
 
 def test_a_failure_says_how_far_the_command_came(cluster, monkeypatch):

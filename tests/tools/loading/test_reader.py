@@ -1,14 +1,20 @@
 """Files as people save them load like clean ones, and a bad one is refused with its line."""
 
+import bz2
+import gzip
 import io
+import lzma
 import os
+import re
 import tracemalloc
+import zipfile
 
 import pytest
 
 from shardkv.tools.loading import duplicates, rows
 from shardkv.tools.loading.csv_rows import Columns
 from shardkv.tools.loading.reader import read_batches
+from shardkv.tools.loading.rows import Notes
 from shardkv.user_files import BadText
 
 CSV = 'key,value\n007,1.50\né,"a,;""b"""\n'
@@ -20,12 +26,19 @@ class Dripping(io.BytesIO):
         return super().read(1)
 
 
-def pairs(stream, columns=("key", "value"), note=lambda text: None):
-    return [row[1:3] for batch in read_batches(stream, Columns(*columns), note) for row in batch]
+def read(data, columns=("key", "value"), **options):
+    """The keys and values, and the warnings."""
+    notes, stream = Notes(), io.BytesIO(data) if isinstance(data, bytes) else data
+    batches = read_batches(stream, Columns(*columns), notes, **options)
+    return [row[1:3] for batch in batches for row in batch], notes.take()
+
+
+def pairs(*arguments, **options):
+    return read(*arguments, **options)[0]
 
 
 def checked(data: bytes) -> int:
-    return duplicates.check_file(lambda: read_batches(io.BytesIO(data), Columns(), lambda text: None))
+    return duplicates.check_file(lambda: read_batches(io.BytesIO(data), Columns(), Notes()))
 
 
 @pytest.mark.parametrize(
@@ -52,30 +65,152 @@ def test_every_spelling_gives_the_same_rows(text):
 
 
 def test_values_are_exact_and_what_is_ignored_is_named():
-    notes = []
     data = 'Title\r\nid,text,ttl\r\na,"1\r\n2\n\n3",5\r\nb, \u2028 ,5\r\nc,,\r\n'.encode()
-    found = pairs(io.BytesIO(data), ("ID", "text"), notes.append)
+    found, notes = read(data, ("ID", "text"))
     assert found == [(b"a", b"1\r\n2\n\n3"), (b"b", " \u2028 ".encode()), (b"c", b"")]
-    assert notes == ["line 1 is above the header, and is not loaded", "these columns are not loaded: ttl"]
+    assert notes == [
+        "line 1: text above the header is not loaded",
+        "line 2: these columns are not loaded: ttl; see --key-column and --value-column",
+    ]
 
 
 def test_an_expiry_may_be_written_as_pandas_writes_it():
     for data in (b"key,value,expires_ms\na,,1893456000000.0", b'{"key":"a","value":"","expires_ms":1893456000000.0}'):
-        (((*_, expires_ms),),) = read_batches(io.BytesIO(data), Columns(), pytest.fail)
+        (((*_, expires_ms),),) = read_batches(io.BytesIO(data), Columns(), Notes())
         assert repr(expires_ms) == "1893456000000"
 
 
 @pytest.mark.parametrize(("is_pipe", "end", "warnings"), [(True, b"", 1), (True, b"\n", 0), (False, b"", 0)])
 def test_a_pipe_that_ends_within_a_row_gives_a_warning(is_pipe, end, warnings):
-    notes, stream = [], Dripping(b"key,value\na,12" + end)
+    stream = Dripping(b"key,value\na,12" + end)
     stream.seekable = lambda: not is_pipe
-    assert pairs(stream, note=notes.append) == [(b"a", b"12")] and len(notes) == warnings
+    found, notes = read(stream)
+    assert found == [(b"a", b"12")] and len(notes) == warnings
 
 
 def test_stray_quotes_that_join_rows_give_one_warning():
-    notes = []
-    assert len(pairs(io.BytesIO(b'key,value\na,"\nb,1\nc,"\nd,"\ne,"\n'), note=notes.append)) == 2
-    assert notes == ["lines 2 to 4 are read as one row: check that its quotes are intended"]
+    data = b'key,value\na,"\nb,1\nc,"\nd,"\ne,"\n'
+    found, (note,) = read(data)
+    assert len(found) == 2 and note.startswith("line 2 and 1 more: quotes join several lines")
+    assert read(data, quoting="csv") == (found, [])
+
+
+EXPORTED = [b'{"width": 80}', b'"dark"', b'"open', b"c:\\new\\", b" x ", b"", b"a\rb", b"\\N", b"a,b"]
+
+
+@pytest.mark.parametrize("delimiter", [b"|", b"\t", b"; "])
+def test_an_export_without_quoting_is_loaded_exactly(delimiter):
+    given = [(b'"%d"' % n, value) for n, value in enumerate(EXPORTED)]
+    data = b"".join(delimiter.join(row) + b"\n" for row in [(b"key", b"value"), *given])
+    expected = [(key, delimiter[1:] + value) for key, value in given]
+    assert read(data, quoting="none") == read(Dripping(data[:-1]), quoting="none") == (expected, [])
+
+
+def test_backslash_escapes_are_decoded():
+    data = b'key\tvalue\na\\\\\t"\\t\\n\\r\\0\\b\\f\\v\\\\n\\\\N"\nb\t1\\\t2\\\n3\r4\nc\t\\r'
+    expected = [(b"a\\", b'"\t\n\r\0\b\f\v\\n\\N"'), (b"b", b"1\t2\n3\r4"), (b"c", b"\r")]
+    assert read(data, quoting="backslash") == (expected, [])
+
+
+@pytest.mark.parametrize(
+    ("data", "quoting", "values", "warning"),
+    [
+        (b'key|value\na|1\nb|"x"\nc|"y"\n', None, [b"1", b"x", b"y"], "line 3 and 1 more: quotes .* --quoting none"),
+        (b'key\tvalue\n"a"\t1\n', None, [b"1"], "line 2: quotes .* --quoting none"),
+        (b'key,value\na,"x"\nb,{"w": 1}\n', None, [b"x", b'{"w": 1}'], "line 2: quotes .* --quoting none"),
+        (b'key,value\na,"x"\nb,"5"" disk"\n', None, [b"x", b'5" disk'], ""),
+        (b'key|value\na|5" disk\n', None, [b'5" disk'], ""),
+        (b'"key"|"value"\na|"x\\n"\n', None, [b"x\\n"], ""),
+        (b'key|value\na|"x\\n"\r\n\n', "csv", [b"x\\n"], ""),
+        (b"key\tvalue\na\t1\\n2\nb\t\\N\n", None, [b"1\\n2", b"\\N"], "line 2 and 1 more: .* --quoting backslash"),
+        (b"key\tvalue\na\t\\N\n", "backslash", [b""], "line 2: NULL"),
+        (b"key|value\na|1|\n", None, [b"1"], "line 2: blank fields .* --quoting none"),
+        (b"key|value|\na|1|\n", None, [b"1"], ""),
+        (b"key|value\na|1|\nb|2|3\n", "none", [b"1|", b"2|3"], "line 2 and 1 more: the first '.' ends the key"),
+        (b"key|value\na|1\r\n", None, [b"1"], "line 2: a carriage return .* --quoting none"),
+        (b"key|value\na|1\r\n", "none", [b"1\r"], "line 2: the carriage return"),
+        (b"key|value\r\na|1\r\nb|2\n", "none", [b"1", b"2"], ""),
+        (b"key|value\na|1\n\nb|2\n", None, [b"1", b"2"], "line 3: an empty row"),
+        (b"key|value\na|1\n\nb|2\n", "none", [b"1", b"2"], "line 3: an empty row"),
+        (b"key|value\na|1\n(1 row)\n", "none", [b"1"], "line 3: psql's count"),
+        (b"key, value\na,  1\nb,2\n", None, [b"1", b"2"], "line 2: spaces .* --quoting none"),
+        (b",key,value\n,a,1\n7,b,2\n", None, [b"1", b"2"], "line 3: a column without a name"),
+        (b"key,value\na,1\x1a", None, [b"1"], "line 2: the Ctrl-Z"),
+        (b"a\nb\nc\nkey,value\na,1\n", None, [b"1"], "line 1 and 2 more: text above"),
+        (b"key,value_base64\na,MQ==\n", None, [b"1"], ""),
+    ],
+)
+def test_what_is_dropped_or_ambiguous_gives_one_warning(data, quoting, values, warning):
+    found, notes = read(data, quoting=quoting)
+    assert [value for _, value in found] == values
+    assert len(notes) == bool(warning) and re.match(warning, "".join(notes)), notes
+
+
+@pytest.mark.parametrize("name", ["logo", "logo_base64"])
+def test_a_column_that_is_decoded_because_of_its_name_gives_a_warning(name):
+    found, (note,) = read(b"key,logo_base64\na,MQ==\n", ("key", name))
+    assert found == [(b"a", b"1")] and "'logo_base64' is decoded" in note
+
+
+def test_a_line_break_in_a_header_cell_names_the_option_that_reads_it():
+    data = b'key,value,"note\nsay x,y,z"\na,1,\n'
+    found, notes = read(data)
+    assert found == [(b"say x", b"y"), (b"a", b"1")] and "--quoting csv" in notes[0]
+    found, (note,) = read(data, quoting="csv")
+    assert found == [(b"a", b"1")] and "not loaded: note say x,y,z;" in note
+    for data in (b'key,value,"note\n(short)"\na,1,\n', b'id,"note\n(short)",key,value\n,,a,1\n'):
+        with pytest.raises(BadText, match="--quoting csv"):
+            read(data)
+        assert pairs(data, quoting="csv") == [(b"a", b"1")]
+
+
+@pytest.mark.parametrize(("encoding", "text"), [("windows-1252", "€ é…"), ("shift_jis", "ポ表")])
+def test_another_encoding_is_loaded_with_the_option(encoding, text):
+    data = f"key|value\r\n{text}|{text}\r\n".encode(encoding)
+    assert read(Dripping(data), encoding=encoding) == ([(text.encode(), text.encode())], [])
+
+
+def test_utf_8_that_is_read_in_another_encoding_gives_a_warning():
+    (note,) = read(CSV.encode(), encoding="cp1252")[1]
+    assert note.startswith("line 3: ") and "omit --encoding" in note
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "message"),
+    [
+        (CSV.encode("cp1252"), {}, "line 3: .* --encoding windows-1252"),
+        (CSV.encode("utf-8-sig"), {"encoding": "cp1252"}, "omit --encoding"),
+        (CSV.encode("utf-16"), {"encoding": "cp1252"}, "omit --encoding"),
+        (b"key,value\na,\x81\n", {"encoding": "cp1252"}, "not cp1252 text in line 2"),
+        (JSON.encode(), {"quoting": "none"}, "only for CSV"),
+        (b'key|value\na|"x" y\n', {}, "line 2: .* --quoting none"),
+        (b"key|value\na|x|y\n", {}, "line 2: .* --quoting none"),
+        (b"key|value\na|x\ny\n", {"quoting": "none"}, "line 3: .* line break"),
+        (b"value|key\nx||a\n", {"quoting": "none"}, "line 2: "),
+        (b"key|value\na|x|\n", {"quoting": "backslash"}, "line 2: 3 fields"),
+        (b"key|value\na|c:\\data\n", {"quoting": "backslash"}, "line 2: .* --quoting none"),
+        (b"key|value\na|x\\\n", {"quoting": "backslash"}, "line 2: the row is incomplete"),
+    ],
+)
+def test_an_error_says_how_to_read_the_file(data, options, message):
+    with pytest.raises(BadText, match=message):
+        read(data, **options)
+
+
+@pytest.mark.parametrize("encoding", [None, "cp1252"])
+def test_a_compressed_file_is_called_that(encoding):
+    data, packed = CSV.encode(), io.BytesIO()
+    with zipfile.ZipFile(packed, "w") as archive:
+        archive.writestr("rows.csv", data)
+    files = {
+        "gzip": gzip.compress(data),
+        "bzip2": bz2.compress(data),
+        "xz": lzma.compress(data),
+        "zip": packed.getvalue(),
+    }
+    for name, file in files.items():
+        with pytest.raises(BadText, match=f"compressed with {name}:"):
+            read(file, encoding=encoding)
 
 
 def test_a_space_within_a_column_name_does_not_strip_the_values():

@@ -1,0 +1,54 @@
+"""The lines of an input in any encoding, and what to do with one that is no text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import BinaryIO, cast
+
+from shardkv.tools.loading.rows import LINE_CHARACTERS, Notes
+from shardkv.user_files import BadLine, exact_lines
+
+_COMPRESSED = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ": "xz", b"\x28\xb5\x2f\xfd": "zstd", b"PK\3\4": "zip"}
+
+
+class _Source:
+    """A stream that remembers its first bytes. With `as_latin`, each byte becomes the character with its number."""
+
+    def __init__(self, stream: BinaryIO, as_latin: bool) -> None:
+        self._stream, self._as_latin, self.fileno, self.head = stream, as_latin, stream.fileno, b""
+
+    def read(self, size: int) -> bytes | None:
+        if data := self._stream.read(size):
+            self.head = (self.head + data[:8])[:8]
+        return data.decode("latin-1").encode() if data and self._as_latin else data
+
+
+def decoded_lines(stream: BinaryIO, encoding: str | None, notes: Notes) -> Iterator[str]:
+    """Each line with its end. `encoding` must extend ASCII; None is Unicode. Raises `BadLine` and `OSError`."""
+    source = _Source(stream, encoding is not None)
+    lines = exact_lines(cast(BinaryIO, source), LINE_CHARACTERS)
+    try:
+        yield from lines if encoding is None else _recoded(lines, encoding, notes)
+    except BadLine as error:
+        if name := next((name for mark, name in _COMPRESSED.items() if source.head.startswith(mark)), ""):
+            raise BadLine(f"it is compressed with {name}: unpack it, or save a spreadsheet as CSV") from None
+        if encoding and source.head.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
+            raise BadLine("it begins with a byte order mark, so it is Unicode: omit --encoding") from None
+        if isinstance(error.__cause__, UnicodeDecodeError) and error.__cause__.encoding == "utf-8":
+            raise BadLine(f"{error}, or name its encoding, such as --encoding windows-1252 for Excel's CSV") from None
+        raise
+
+
+def _recoded(lines: Iterator[str], encoding: str, notes: Notes) -> Iterator[str]:
+    for number, line in enumerate(lines, 1):
+        data = line.encode("latin-1")
+        if not data.isascii():
+            with suppress(UnicodeError):
+                if data.decode()[0] == "\ufeff":
+                    raise BadLine(f"line {number} has a byte order mark: omit --encoding")
+                notes.add(number, f"read as {encoding}, but it looks like UTF-8: if it is, omit --encoding")
+        try:
+            yield data.decode(encoding)
+        except UnicodeError:
+            raise BadLine(f"not {encoding} text in line {number}: check --encoding") from None
