@@ -66,10 +66,6 @@ NOT_RUN = {
     "minutes or hours; the page's first command is a short `bench kv`, tests/tools/bench runs the others' parts": (
         "make figures",
         "make compare",
-        "shardkv bench kv --against etcd",
-        "shardkv bench controllers",
-        "shardkv bench recovery",
-        "shardkv bench scale",
     ),
     "minutes; `make simulate` runs `--few`, the page's first hunt is short": (
         "python -m tests.mutants --table",
