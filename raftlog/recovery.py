@@ -348,16 +348,18 @@ def _base(txn: WriteTxn, found: _Entries, applied: Base | None) -> Base:
     if applied is None:
         return _base_without_state(base)
     at = applied[0]
-    there = found.good.get(at.index)
+    there = found.good[at.index].id if at.index in found.good else None
+    if base is not None and base[0].index == at.index:
+        there = base[0]
     if intent is not None and intent[0] == at:
         return applied
-    if there is not None and there.id != at:
+    if there not in (None, at):
         if torn:
             return applied
-        raise CorruptLog(f"applied is {at}, but the log has {there.id} there")
+        raise CorruptLog(f"applied is {at}, but the log has {there} there")
     if base is not None and base[0].index > at.index:
         raise CorruptLog(f"applied is {at}, below the log's base {base[0]}")
-    if base is not None and (base[0] == at or (there is not None and _end_of_run(found, base[0]).index >= at.index)):
+    if base is not None and _end_of_run(found, base[0]).index >= at.index:
         return base
     reached = max(found.last, read_hard(txn).log_end.index)
     if at.index > reached and not torn:

@@ -143,6 +143,7 @@ LEFT = bootstrap_entry(ALONE)._replace(id=LogId(1, 3))
 
 REFUSALS = {
     "a state of another history": ({}, [state_at(OTHER_6), BAD_BOOT], CorruptLog, "but the log has"),
+    "a state of another history at the base": ({"base": 6}, [state_at(OTHER_6)], CorruptLog, "but the log has"),
     "a state below the base": ({"base": 7}, [BAD_8], CorruptLog, "below the log's base"),
     "a state just after the log": ({}, [state_at(LogId(4, 11))], CorruptLog, "older than state/"),
     "the others have left": ({}, [stored(3, LEFT), BAD_8], CorruptLog, "record 8.*no other peer"),
