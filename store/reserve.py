@@ -69,7 +69,7 @@ class Reserve:
         try:
             used, free = self._engine.used_bytes(), disk_free(self._file)
             self._allocated = self._file.stat().st_blocks * 512
-            wanted = used + self._size_bytes - max(used, self._allocated)
+            wanted = used + self._size_bytes - self._allocated
             if self._allocates and self._size_bytes // 8 < wanted <= free:
                 code = self._allocate(min(used, self._allocated), used + self._size_bytes)
                 free = 0 if code == errno.EDQUOT else disk_free(self._file)
@@ -91,9 +91,11 @@ class Reserve:
                 call = getattr(library, "fallocate64", None) or library.fallocate
                 failed = call(handle, _KEEP_SIZE, ctypes.c_int64(start), ctypes.c_int64(stop - start))
                 code = ctypes.get_errno() if failed else 0
-            self._allocated = os.fstat(handle).st_blocks * 512
+            after = self._allocated = os.fstat(handle).st_blocks * 512
         finally:
             os.close(handle)
-        if code in (errno.ENOSYS, errno.EOPNOTSUPP) or (not code and self._allocated <= before < stop - SLACK_BYTES):
+        if start and not code and after < stop - SLACK_BYTES:
+            return self._allocate(0, stop)  # the file has holes, and commits will write into them
+        if code in (errno.ENOSYS, errno.EOPNOTSUPP) or (not code and after <= before < stop - SLACK_BYTES):
             self._allocates = False  # ZFS reports success, and allocates nothing
         return code

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import subprocess
 from contextlib import closing
 
 import pytest
@@ -95,3 +96,19 @@ async def test_the_reserve_outlives_its_process_and_a_waiting_job_ends_quietly(t
                     await writer.drain()
                 await trio.sleep(0.01)
                 assert writer.waits_for_space and not fatal and engine.records("rows") == 1
+
+
+def test_a_file_with_holes_keeps_its_reserve(tmp_path):
+    with opened(tmp_path) as engine, engine.write() as txn:
+        txn.put("rows", b"zeros", bytes(3 * MIB))
+        txn.put("rows", b"after them", os.urandom(4 * MIB))
+    data = tmp_path / "db" / "data.mdb"
+    subprocess.run(["cp", "--sparse=always", data, tmp_path / "copy"], check=True)
+    assert (tmp_path / "copy").replace(data).stat().st_blocks * 512 < 5 * MIB
+    with opened(tmp_path) as engine:
+        reserve = Reserve(engine)
+        for number, size in enumerate((1, 1, 5 * MIB, 1)):
+            with engine.write() as txn:
+                txn.put("rows", bytes([number]), bytes(size))
+                assert reserve.lacks(txn) == 0
+        assert data.stat().st_blocks * 512 - engine.used_bytes() > RESERVE_BYTES - MIB
