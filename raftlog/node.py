@@ -715,10 +715,13 @@ class Node:
         if self.log.missing_bytes() or self.rsm.writer.missing_bytes():
             return True
         state = self.core.state
-        if state.commit == state.log.last.index or not self.core.short_of_space():
+        role, limit_s = state.role, 2 * state.config.storage_slow_s
+        if not isinstance(role, Leader) or state.commit == state.log.last.index or not self.core.short_of_space():
             return False
+        if state.commit < role.term_start:  # older entries have waited for an election, not for space
+            return self.clock() > role.since + limit_s
         (waiting,) = state.log.slice(state.commit + 1, state.commit + 1, 0)
-        return 0 < waiting.time_ms < self.time_ms() - 2000 * state.config.storage_slow_s
+        return 0 < waiting.time_ms < self.time_ms() - 1000 * limit_s
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
         """The data of an entry that is proposed now. The level may have changed since the operations were submitted."""

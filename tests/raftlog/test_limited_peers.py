@@ -170,3 +170,27 @@ def test_committed_entries_wait_for_space_in_the_state_and_are_not_skipped():
         assert alive.node.rsm.state_hash() == group.peers[leader].node.rsm.state_hash()
 
     simulate(body)
+
+
+@pytest.mark.parametrize("followers_wait", [False, True])
+def test_a_new_leader_counts_the_wait_for_its_followers_from_its_election(followers_wait):
+    async def body(world):
+        group, kv, _, _ = await started(world)
+        await kv.put("not flushed", b"v")
+        group.crash(*group.peers)
+        await trio.sleep(10)
+        group.start()
+        for alive in group.peers.values():
+            alive.node.no_space = True
+            alive.log.conditions = DiskConditions(commit_s=(0.02, 0.02))
+        while not group.leaders():
+            await trio.sleep(0.001)
+        leader = group.peers[group.leaders()[0]]
+        assert not leader.node.is_out_of_space()
+        for alive in group.peers.values():
+            if followers_wait and alive is not leader:
+                alive._fill_disk(0)
+        await trio.sleep(3)
+        assert leader.node.is_out_of_space() == followers_wait
+
+    simulate(body)
