@@ -74,9 +74,14 @@ def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
         left = f"its map has {room >> 20} MiB left"
         return f"short of space, only deletes are accepted: {left}; delete keys, or raise {SETTING}, and start it again"
     *others, keys = spaces
-    reused = not any(space.alarm for space in others) and keys.live_bytes > wanted
-    returned = keys.live_bytes + COPY_SPARE_BYTES <= disk and keys.live_bytes + keys.freed_bytes > wanted + SHRINK_BYTES
-    return f"short of space, only deletes are accepted: {advice}{', or delete keys' if reused or returned else ''}"
+    live = keys.live_bytes
+    # What may be left of the keys, so that their copy fits on the disk and shrinking gives enough back.
+    rest = min(disk // 2, live + keys.freed_bytes - wanted - SHRINK_BYTES)
+    if not any(space.alarm for space in others) and live > wanted:
+        advice += ", or delete keys"
+    elif 0 < rest < live and disk >= min(live + COPY_SPARE_BYTES, DISK_RESERVE_BYTES // 2):  # deletes need space too
+        advice += f", or delete {-((rest - live) >> 20)} of its {-(-live >> 20)} MiB of keys"
+    return f"short of space, only deletes are accepted: {advice}"
 
 
 class SpaceMonitor:

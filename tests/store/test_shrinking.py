@@ -95,6 +95,7 @@ def test_a_crash_in_the_middle_leaves_everything(path: Path, place: str) -> None
 def test_a_peer_says_how_much_room_is_left_and_what_helps() -> None:
     enough = Space(1000 * MIB, 500 * MIB, alarm=False)
     assert shortage([enough, enough]) == ""
-    text = shortage([Space(1000 * MIB, 52 * MIB, alarm=True), Space(1000 * MIB, 152 * MIB, False, 100 * MIB)])
-    assert "its disk has 52 MiB left" in text and "100 MiB of deleted data" in text
+    log = Space(1000 * MIB, 52 * MIB, alarm=True, wanted_bytes=28 * MIB)
+    text = shortage([log, Space(1000 * MIB, 152 * MIB, False, 100 * MIB, live_bytes=70 * MIB)])
+    assert text.endswith("its disk has 52 MiB left; free at least 28 MiB there, or delete 44 of its 70 MiB of keys")
     assert "its map has 50 MiB left" in shortage([Space(50 * MIB, 500 * MIB, alarm=True)])

@@ -84,8 +84,10 @@ def space(disk, *, freed=0, wanted=0, live=1, map_free=10_000, alarm=None):
     [
         (space(70), space(70, wanted=30, live=160), 0, "70 MiB left; free at least 30 MiB there, or delete keys"),
         (space(70), space(70, wanted=30, live=20), 0, "free at least 30 MiB there"),  # all keys would not be enough
-        (space(35, wanted=45), space(35, wanted=70, live=160), 0, "free at least 70 MiB there"),  # log/ gains nothing
-        (space(60, wanted=20), space(60, wanted=25, live=50), 0, "25 MiB there, or delete keys"),  # it can be shrunk
+        # log/ gains nothing until state/ is shrunk
+        (space(49, wanted=31), space(49, wanted=34, live=158), 0, "there, or delete 134 of its 158 MiB of keys"),
+        (space(60, wanted=20), space(60, wanted=25, live=50), 0, "there, or delete 41 of its 50 MiB of keys"),
+        (space(11, wanted=69), space(11, wanted=72, live=160), 0, "free at least 72 MiB there"),
         (space(0, wanted=80), space(0, wanted=90, live=160), 1, "0 MiB left; free at least 91 MiB there"),
         (
             space(70),
