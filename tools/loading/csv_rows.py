@@ -19,8 +19,11 @@ HEADER_LINES = 20
 
 _ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
 """What PostgreSQL and MySQL write after a backslash, and what it means. `N` is NULL."""
-_QUOTES = "quotes are removed as in CSV: use --quoting none to keep them, or --quoting csv to confirm"
-_BACKSLASHES = "backslashes are kept: use --quoting backslash if they are escapes, or --quoting none or csv to confirm"
+_QUOTES = "quotes are removed as in CSV: use --quoting csv for a spreadsheet or CSV, --quoting none for unquoted text"
+_BACKSLASHES = (
+    "backslashes are kept: use --quoting csv for a spreadsheet or CSV, --quoting none for sqlite3 or psql -A, "
+    "--quoting backslash for mysql or PostgreSQL's COPY"
+)
 _OPEN_HEADER = (
     "a header cell has an open quote, but the next line is read as a row: use --quoting csv if the cell goes on"
 )
@@ -134,29 +137,31 @@ class _Table:
     def _fit(self, cells: list[str]) -> bool:
         """Make the cells fit the header, or raise `BadText`. False for an empty row."""
         width, delimiter = len(self.header.names), self.header.delimiter
+        is_export = self.is_doubtful or self.quoting == "none"
         if not "".join(cells).strip(BLANK):
-            if self.is_doubtful or self.quoting == "none":
+            if is_export:
                 self._note("an empty row is skipped: if it ends the value above, export as CSV and use --quoting csv")
             return False
-        if len(cells) == 1 and re.fullmatch(r"\(\d+ rows?\)", cells[0]) and self.quoting == "none":
+        if len(cells) == 1 and re.fullmatch(r"\(\d+ rows?\)", cells[0]) and is_export:
             self._note("psql's count of rows is skipped")
             return False
         if len(cells) < width:
-            hint = "; without quoting, a value cannot have a line break" * (self.is_doubtful or self.quoting == "none")
+            hint = "; without quoting, a value cannot have a line break" * is_export
             raise BadText(f"the row has only {len(cells)} of the header's {width} fields{hint}")
         if not cells[self.key_at].strip():
             raise BadText("the key is empty")
-        if len(cells) > 2 and self.quoting == "none" and (self.fields, self.value_at) == (2, 1):
+        is_value_last = (self.fields, self.value_at) == (2, 1)
+        advice = "export it as CSV" if self.is_plain else f"quote a field that contains {delimiter!r}"
+        advice += ", or for an export without quoting, use --quoting none" * (self.may_be_plain and is_value_last)
+        if len(cells) > 2 and self.quoting == "none" and is_value_last:
             self._note(
                 f"the first {delimiter!r} ends the key, and the others are in the value: check that no key has one"
             )
             cells[1:] = [delimiter.join(cells[1:])]
         elif "".join(cells[width:]).strip() or (self.is_plain and len(cells) > self.fields):
-            advice = "export it as CSV" if self.is_plain else f"quote a field that contains {delimiter!r}"
-            advice += ", or for two columns without quoting, use --quoting none" * (self.may_be_plain and width == 2)
             raise BadText(f"{len(cells)} fields, but the header has {width}: {advice}")
         elif len(cells) > self.fields:
-            self._note("blank fields beyond the header's are dropped: use --quoting none if they are part of the value")
+            self._note(f"blank fields beyond the header's are dropped: if they are data, {advice}")
         return True
 
     def _check(self, text: str, cells: list[str]) -> None:
@@ -177,7 +182,7 @@ class _Table:
                     self._note(_QUOTES)
                 if '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells):
                     self.notes.muted.discard(_QUOTES)
-        if header.is_spaced and f"{header.delimiter} " in text:
+        if header.is_spaced and text.count(gap := f"{header.delimiter} ") > "\0".join(cells).count(gap):
             self._note("spaces after delimiters are dropped, as in the header: use --quoting none to keep them")
         if self.is_doubtful:
             if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[key_at]} {cells[value_at]}"):

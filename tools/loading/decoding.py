@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import BinaryIO, cast
 
 from shardkv.tools.loading.rows import LINE_CHARACTERS, Notes
 from shardkv.user_files import BadLine, exact_lines
 
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ": "xz", b"\x28\xb5\x2f\xfd": "zstd", b"PK\3\4": "zip"}
+_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 
 class _Source:
@@ -21,6 +22,8 @@ class _Source:
     def read(self, size: int) -> bytes | None:
         if data := self._stream.read(size):
             self.head = (self.head + data[:8])[:8]
+        if self._as_latin and (self.head.startswith(_MARKS) or 0 in self.head[:2]):
+            raise BadLine("it begins like Unicode text: omit --encoding")
         return data.decode("latin-1").encode() if data and self._as_latin else data
 
 
@@ -33,8 +36,6 @@ def decoded_lines(stream: BinaryIO, encoding: str | None, notes: Notes) -> Itera
     except BadLine as error:
         if name := next((name for mark, name in _COMPRESSED.items() if source.head.startswith(mark)), ""):
             raise BadLine(f"it is compressed with {name}: unpack it, or save a spreadsheet as CSV") from None
-        if encoding and source.head.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
-            raise BadLine("it begins with a byte order mark, so it is Unicode: omit --encoding") from None
         if isinstance(error.__cause__, UnicodeDecodeError) and error.__cause__.encoding == "utf-8":
             raise BadLine(f"{error}, or name its encoding, such as --encoding windows-1252 for Excel's CSV") from None
         raise
@@ -43,12 +44,12 @@ def decoded_lines(stream: BinaryIO, encoding: str | None, notes: Notes) -> Itera
 def _recoded(lines: Iterator[str], encoding: str, notes: Notes) -> Iterator[str]:
     for number, line in enumerate(lines, 1):
         data = line.encode("latin-1")
-        if not data.isascii():
-            with suppress(UnicodeError):
-                if data.decode()[0] == "\ufeff":
-                    raise BadLine(f"line {number} has a byte order mark: omit --encoding")
-                notes.add(number, f"read as {encoding}, but it looks like UTF-8: if it is, omit --encoding")
         try:
-            yield data.decode(encoding)
+            text = data.decode(encoding)
         except UnicodeError:
             raise BadLine(f"not {encoding} text in line {number}: check --encoding") from None
+        if not data.isascii() and "\ufffd" not in data.decode(errors="replace"):
+            notes.add(number, f"read as {encoding}, but it looks like UTF-8: if it is, omit --encoding")
+        elif re.search("[\x80-\x9f]", text):
+            notes.add(number, f"read as {encoding}, it has control characters: for Excel, use --encoding windows-1252")
+        yield text

@@ -126,6 +126,11 @@ def test_backslash_escapes_are_decoded():
         (b"key\tvalue\na\t\\N\n", "backslash", [b""], "line 2: NULL"),
         (b"key|value\na|1|\n", None, [b"1"], "line 2: blank fields .* --quoting none"),
         (b"key|value|\na|1|\n", None, [b"1"], ""),
+        (b"value|key\n1|a|\n", None, [b"1"], "line 2: blank fields .* quote a field that contains '.'$"),
+        (b'key\tvalue\r\na\t"5"""\r\n', None, [b'5"'], "line 2: quotes .* --quoting csv for a spreadsheet"),
+        (b"key|value\na|c:\\new\n", None, [b"c:\\new"], "line 2: backslashes .* --quoting none for sqlite3"),
+        (b"key|value\na|1\n(1 row)\n", None, [b"1"], "line 3: psql's count"),
+        (b'key, value\na,"1, 2"\n', None, [b"1, 2"], ""),
         (b"key|value\na|1|\nb|2|3\n", "none", [b"1|", b"2|3"], "line 2 and 1 more: the first '.' ends the key"),
         (b"key|value\na|1\r\n", None, [b"1"], "line 2: a carriage return .* --quoting none"),
         (b"key|value\na|1\r\n", "none", [b"1\r"], "line 2: the carriage return"),
@@ -170,9 +175,10 @@ def test_another_encoding_is_loaded_with_the_option(encoding, text):
     assert read(Dripping(data), encoding=encoding) == ([(text.encode(), text.encode())], [])
 
 
-def test_utf_8_that_is_read_in_another_encoding_gives_a_warning():
-    (note,) = read(CSV.encode(), encoding="cp1252")[1]
-    assert note.startswith("line 3: ") and "omit --encoding" in note
+@pytest.mark.parametrize(("actual", "advice"), [("utf-8", "omit --encoding"), ("cp1252", "--encoding windows-1252")])
+def test_text_that_is_read_in_a_wrong_encoding_gives_a_warning(actual, advice):
+    (note,) = read("key,value\na,5 €\n".encode(actual), encoding="latin-1")[1]
+    assert note.startswith("line 2: ") and advice in note
 
 
 @pytest.mark.parametrize(
@@ -181,6 +187,9 @@ def test_utf_8_that_is_read_in_another_encoding_gives_a_warning():
         (CSV.encode("cp1252"), {}, "line 3: .* --encoding windows-1252"),
         (CSV.encode("utf-8-sig"), {"encoding": "cp1252"}, "omit --encoding"),
         (CSV.encode("utf-16"), {"encoding": "cp1252"}, "omit --encoding"),
+        ("key,value\na,été\n".encode("utf-16-le"), {"encoding": "cp1252"}, "omit --encoding"),
+        (CSV.encode("utf-16-be"), {"encoding": "cp1252"}, "omit --encoding"),
+        (b"value|key\nx|y|a\n", {}, "line 2: .* quote a field that contains '.'$"),
         (b"key,value\na,\x81\n", {"encoding": "cp1252"}, "not cp1252 text in line 2"),
         (JSON.encode(), {"quoting": "none"}, "only for CSV"),
         (b'key|value\na|"x" y\n', {}, "line 2: .* --quoting none"),
