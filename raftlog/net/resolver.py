@@ -33,7 +33,8 @@ class _Name:
     began: float = 0.0
     failure: str = ""
     is_unknown: bool = False
-    """The name server has answered that there is no such name."""
+    """The lookup has found no such name. That erases no address: glibc also says so in an outage, if it asks another source
+    after DNS. The handshake notices if the address belongs to another peer by now."""
 
 
 class Resolver:
@@ -44,8 +45,8 @@ class Resolver:
         self._names: dict[str, _Name] = {}
 
     async def resolve(self, host: str) -> Sequence[str]:
-        """The IP addresses of a host. Raises `ConnectionError` if there is no such host, and `TimeoutError` if the name
-        servers give no answer and have never given one."""
+        """The IP addresses of a host. If no lookup has ever found one, raises `ConnectionError` if there is no such host,
+        and `TimeoutError` if the name servers give no answer."""
         with suppress(OSError, ValueError):
             socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
             return (host,)
@@ -89,8 +90,6 @@ async def _look_up(host: str, name: _Name, done: trio.Event) -> None:
     except (OSError, ValueError) as error:  # ValueError: the text cannot be a host name
         name.failure = str(error)
         name.is_unknown = not isinstance(error, OSError) or error.errno in _NO_ADDRESS
-        if name.is_unknown:  # its last address may belong to another host by now
-            name.ips = ()
     finally:
         name.done = None
         done.set()

@@ -76,7 +76,10 @@ async def test_an_error_says_that_the_address_may_be_outdated(world, dns):
             assert ("DNS" in str(failed.value)) == bool(dns.error)
 
 
-@pytest.mark.parametrize(("delay_s", "error"), [(5, None), (1000, None), (0, socket.EAI_AGAIN)])
+ERRORS = (socket.EAI_AGAIN, socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_FAIL, socket.EAI_SYSTEM)
+
+
+@pytest.mark.parametrize(("delay_s", "error"), [(5, None), (1000, None), *((0, error) for error in ERRORS)])
 async def test_a_restarted_peer_is_reached_at_its_last_address(world, dns, delay_s, error):
     host = world.host("server", serve)
     transport = TcpTransport(CLUSTER, GID, 0, 1, {1: ("server", 7000)}, Random(0), TOKENS[Role.PEER])
@@ -93,7 +96,7 @@ async def test_a_restarted_peer_is_reached_at_its_last_address(world, dns, delay
         nursery.cancel_scope.cancel()
 
 
-async def test_a_late_answer_replaces_the_last_one_and_a_deleted_name_is_forgotten(world, dns):
+async def test_a_late_answer_replaces_the_last_one_and_a_failure_does_not(world, dns):
     old, new = (list(world.host(name).addresses) for name in ("server", "other"))
     async with trio.open_nursery() as nursery:
         resolve = partial(Resolver(nursery.start_soon).resolve, "server")
@@ -105,6 +108,8 @@ async def test_a_late_answer_replaces_the_last_one_and_a_deleted_name_is_forgott
         assert await resolve() == new
         await trio.sleep(6)
         dns.delay_s, dns.error = 0, socket.EAI_NONAME
+        assert await resolve() == new
+        resolve = partial(Resolver(nursery.start_soon).resolve, "server")
         with pytest.raises(ConnectionError, match="DNS lookup of 'server'"):
             await resolve()
         dns.delay_s = 1000
