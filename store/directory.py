@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from shardkv.store.engine import CannotOpen
+from shardkv.store.process_local import ProcessLocal
 
 try:
     import fcntl
@@ -29,23 +30,21 @@ OWNER_FILE = "owner.lock"
 # --- the owner -------------------------------------------------------------------------------------------------------
 
 _RANGE = struct.Struct("hhqqi0q")
-_owned: set[int] = set()
-"""The locks of this process, by their descriptors."""
 
 
-def _forked() -> None:
+def _forked(owners: set[int]) -> None:
     """Leave the locks to the parent. They would last as long as this process has copies of their descriptors."""
-    for owner in _owned:
+    for owner in owners:
         os.close(owner)
-    _owned.clear()
 
 
-os.register_at_fork(after_in_child=_forked)
+_owned = ProcessLocal(set[int], _forked)
+"""The locks of this process, by their descriptors."""
 
 
 def owned(handle: int) -> int:
     """Let forked processes close their copy of this descriptor. Close it with `end_ownership`."""
-    _owned.add(handle)
+    _owned().add(handle)
     return handle
 
 
@@ -79,7 +78,7 @@ def take_ownership(path: Path) -> int:
     except (OSError, CannotOpen):
         os.close(owner)
         raise
-    _owned.add(owner)
+    _owned().add(owner)
     return owner
 
 
@@ -142,8 +141,8 @@ def locked_by_others(handle: int, start: int, length: int) -> bool:
 
 def end_ownership(owner: int) -> None:
     """Give the lock back. In a forked process this does nothing."""
-    if owner in _owned:
-        _owned.discard(owner)
+    if owner in _owned():
+        _owned().discard(owner)
         os.close(owner)
 
 
@@ -157,7 +156,7 @@ def hold_lmdb_locks(path: Path, until: ExitStack) -> None:
     of the file, as a copy of the folder does. Linux also has locks that belong to one descriptor, and LMDB respects those."""
     if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
         handle = os.open(path / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
-        _owned.add(handle)
+        _owned().add(handle)
         until.callback(end_ownership, handle)
         until.callback(lock_range, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
         for byte in (0, os.getpid()):

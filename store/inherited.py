@@ -16,6 +16,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from shardkv.store.engine import CannotOpen
+
 abandoned: set[Path] = set()
 """The real paths of such environments."""
 _patching: dict[int, threading.Lock] = {}
@@ -32,11 +34,21 @@ def pin(env: object, until: ExitStack | None = None) -> None:
 
 @contextmanager
 def beside_abandoned(path: Path) -> Iterator[None]:
-    """In this block, py-lmdb opens the path even if it is `abandoned`. A version that lists its files in another way
-    refuses, with "already open in this process"."""
+    """In this block, py-lmdb opens the path even if it is `abandoned`. Raises `CannotOpen` if a version that lists its
+    files in another way refuses."""
     listing: Any = sys.modules.get("lmdb._envid")
-    if not (abandoned and path.resolve() in abandoned and hasattr(listing, "_file_key")):
+    if not (abandoned and path.resolve() in abandoned):
         yield
+        return
+    if not hasattr(listing, "_file_key"):
+        lmdb = sys.modules["lmdb"]
+        try:
+            yield
+        except lmdb.Error as error:
+            raise CannotOpen(
+                f"{path} cannot be opened after a fork, because py-lmdb {lmdb.__version__} lacks the private "
+                f"`lmdb._envid._file_key`: install lmdb 3.0.0, or fork before the first call ({error})"
+            ) from error
         return
     with _patching.setdefault(os.getpid(), threading.Lock()):
         file_key = listing._file_key

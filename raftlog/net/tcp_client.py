@@ -67,6 +67,7 @@ from shardkv.raftlog.net.tcp_link import (
 )
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
 from shardkv.raftlog.window import note_slow_bytes
+from shardkv.store.process_local import ProcessLocal, notice_fork
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.tcp_server import TcpServer
@@ -494,18 +495,13 @@ class _Connection:
         self.unsent.clear()
 
 
-_clients: WeakSet[TcpRpcClient] = WeakSet()
-"""All clients of this process."""
-
-
-def _let_go() -> None:
-    for client in _clients:
+def _let_go(clients: WeakSet[TcpRpcClient]) -> None:
+    for client in clients:
         client.let_go()
 
 
-if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_let_go)
-
+_clients = ProcessLocal(WeakSet["TcpRpcClient"], _let_go)
+"""Those that have dialled in this process."""
 
 _dialling = trio.lowlevel.RunVar["WeakValueDictionary[Address, trio.Semaphore]"]("dialling")
 
@@ -550,7 +546,6 @@ class TcpRpcClient:
         self._nursery: trio.Nursery | None = None
         self._next_late = trio.CancelScope()
         """Ends at the earliest deadline of all calls. A scope for each call would cost more than the call."""
-        _clients.add(self)
 
     def with_secret(self, secret: bytes) -> TcpRpcClient:
         """A client that proves another token, and is otherwise like this one. It is open as long as this one."""
@@ -608,6 +603,7 @@ class TcpRpcClient:
         return await self._reply(connection, number, call, timeout_s)
 
     def _connection_to(self, address: str, gid: int | None) -> _Connection:
+        notice_fork()
         connection = self._connections.get((address, gid))
         if connection is not None and connection.forked:
             connection.scope.cancel()
@@ -615,6 +611,7 @@ class TcpRpcClient:
         return self._dial(address, gid) if connection is None or connection.closed else connection
 
     def _dial(self, address: str, gid: int | None) -> _Connection:
+        _clients().add(self)
         connection = self._connections[address, gid] = _Connection(address, gid, self._reply)
         self.start_soon(partial(self._serve, connection))
         return connection

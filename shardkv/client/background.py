@@ -20,6 +20,7 @@ import trio
 from shardkv.client.loop import EXITING, Door, SimulatedDoor, loop
 from shardkv.errors import Maybe, leaves
 from shardkv.raftlog.net.base import report
+from shardkv.store.process_local import ProcessLocal
 
 if TYPE_CHECKING:
     import asyncio
@@ -64,10 +65,8 @@ def _is_cancellation(error: BaseException) -> bool:
     return all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
 
 
-closing: set[Background] = set()
+closing: ProcessLocal[set[Background]] = ProcessLocal(set)
 """Those that are to be closed, and are not yet. Nobody may be waiting for that."""
-if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=closing.clear)
 
 
 async def nothing() -> None:
@@ -115,7 +114,7 @@ class Background:
         if self._door is None or self._process != os.getpid():
             return False
         if not isinstance(self._door, SimulatedDoor):  # its host may be dead
-            closing.add(self)
+            closing().add(self)
         return self.soon(self._close, waiter)
 
     def close(self) -> None:
@@ -205,7 +204,7 @@ class Background:
         if self._stop is not None:
             self._stop.set()
             return
-        closing.discard(self)
+        closing().discard(self)
         while self._closers:
             _hand_over(self._closers.pop(), None, None)
 

@@ -28,6 +28,7 @@ from shardkv.protocol import KeyCommand, Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.frames import LOWEST_FRAME_BYTES
 from shardkv.replies import OK_FIELDS, Reply, decode_reply, ok_fields
+from shardkv.store.process_local import notice_fork
 
 T = TypeVar("T")
 
@@ -96,6 +97,7 @@ class Request(Generic[T]):
         limit = self._limit
         if group is None or group.is_crowded or not (limit is None or limit > 0):
             return False
+        notice_fork()  # or the driver could find a connection of the parent
         server = self._server = group.likely_leader
         if (call := self._first.driver.call(server, group.gid)) is None:
             return False

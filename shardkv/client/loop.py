@@ -7,7 +7,6 @@ or a finalizer, and these may make calls themselves. `TrioToken.run_sync_soon` h
 from __future__ import annotations
 
 import atexit
-import os
 import socket
 import sys
 from collections import deque
@@ -22,6 +21,7 @@ from typing import Any, cast
 import trio
 
 from shardkv.errors import leaves
+from shardkv.store.process_local import ProcessLocal
 
 now = perf_counter
 """The loop's clock. Any thread may read it, also before the loop runs."""
@@ -117,14 +117,14 @@ class Loop:
     """It starts with the first call, in about a millisecond, and ends with the process."""
 
     def __init__(self) -> None:
-        self._door: dict[None, Door] = {}
+        self._door = ProcessLocal(dict[None, Door], lambda door: door and door[None].leave())
         """A dictionary, because `setdefault` is one step."""
-        self._is_exiting = False
+        self._exiting = ProcessLocal(set[Door])
 
     def started(self) -> Door:
         """Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the
         same time start a thread each, and all but one of these end at once. So none of them waits for another."""
-        if not self._door:
+        if not self._door():
             _check_threads()
             failures: SimpleQueue[BaseException | None] = SimpleQueue()
             Thread(target=self._main, args=(failures,), name="shardkv", daemon=True).start()
@@ -132,31 +132,25 @@ class Loop:
                 raise failure
             if failure is not None:
                 raise RuntimeError(f"the thread of shardkv cannot start: {failure!r}") from failure
-        return self._door[None]
+        return self._door()[None]
 
     def is_here(self) -> bool:
         """Whether this is the loop's thread."""
-        return bool(self._door) and self._door[None].thread.ident == get_ident()
+        return bool(door := self._door()) and door[None].thread.ident == get_ident()
 
     def end(self) -> None:
         """Close all clients, and end the loop. If a daemon thread still runs when the process exits, Python stops it
         anywhere, and could then wait for ever for a lock that it held."""
-        if (door := self._door.get(None)) is not None:
-            self._is_exiting = True
+        if (door := self._door().get(None)) is not None:
+            self._exiting().add(door)
             door.soon(door.end)
             if not self.is_here():
                 door.thread.join()
 
     def end_a_daemon(self) -> None:
         """Where a call fails. If the exit has closed the clients, a daemon thread ends without a traceback."""
-        if self._is_exiting and current_thread().daemon and not self.is_here():
+        if self._exiting() and current_thread().daemon and not self.is_here():
             raise SystemExit
-
-    def forked(self) -> None:
-        """Start again without a loop: the new process has only the thread that called `fork`."""
-        self._is_exiting = False
-        if self._door:
-            self._door.pop(None).leave()
 
     def _main(self, failures: SimpleQueue[BaseException | None]) -> None:
         try:
@@ -169,7 +163,7 @@ class Loop:
     async def _run(self, failures: SimpleQueue[BaseException | None]) -> None:
         async with trio.open_nursery() as nursery:
             door = Door(nursery)
-            is_first = self._door.setdefault(None, door) is door
+            is_first = self._door().setdefault(None, door) is door
             failures.put(None)
             if is_first:
                 await door.serve()
@@ -210,6 +204,4 @@ class _AfterAtexit:
 
 
 loop = Loop()
-if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=loop.forked)
 atexit.register(id, _AfterAtexit())

@@ -57,8 +57,8 @@ class Connection(InProcess):
         real = Path(os.path.realpath(self._folder))
         # A client that was dropped or cancelled may still have the store in the other mode. One that is being closed
         # itself waits for no other, so two never wait for each other.
-        earlier = [other for other in closing.copy() if self._conflicts_with(other.network)]
-        while not (closing.isdisjoint(earlier) or self._is_unwanted()):
+        earlier = [other for other in closing().copy() if self._conflicts_with(other.network)]
+        while not (closing().isdisjoint(earlier) or self._is_unwanted()):
             await trio.sleep(0.001)
         self._server = FolderServer.join(real, self._shared)
         try:
@@ -76,7 +76,7 @@ class Connection(InProcess):
 
     def _is_unwanted(self) -> bool:
         """Whether its client is being closed."""
-        return loop.is_here() and (loop.started().is_ending or any(one.network is self for one in closing.copy()))
+        return loop.is_here() and (loop.started().is_ending or any(one.network is self for one in closing().copy()))
 
     async def _wait_until_open(self, server: FolderServer) -> None:
         began = time.monotonic()

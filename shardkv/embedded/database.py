@@ -5,7 +5,6 @@ Only shardkv's own threads call this module, so it may use locks (see the rule o
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from shardkv.embedded.kvsrv_direct import Common
 from shardkv.embedded.kvsrv_shared import SharedCommon
 from shardkv.errors import Unavailable
 from shardkv.store.multi_process import ASK_S, MultiProcessEngine, write_lock
+from shardkv.store.process_local import ProcessLocal
 
 _Identity = tuple[int, int]
 
@@ -37,9 +37,6 @@ def _identity(path: Path) -> _Identity | None:
 
 class _Registry:
     def __init__(self) -> None:
-        self.clear()
-
-    def clear(self) -> None:
         self.lock = threading.Lock()
         """Guards the other fields and `Database.users`. Nobody waits for a disk while holding it."""
         self.databases: list[Database] = []
@@ -47,8 +44,7 @@ class _Registry:
         """The openers of one store take turns."""
 
 
-_registry = _Registry()
-os.register_at_fork(after_in_child=_registry.clear)
+_registry = ProcessLocal(_Registry)
 
 
 class Database:
@@ -77,7 +73,7 @@ class Database:
 
     def release(self) -> None:
         """The last user closes it."""
-        with _registry.lock:
+        with _registry().lock:
             self.users -= 1
             is_last = not self.users
         if is_last:
@@ -86,12 +82,12 @@ class Database:
     def close(self) -> None:
         """Close the engine, or wait for the thread that is closing it."""
         with self._closing:
-            if self in _registry.databases:
+            if self in _registry().databases:
                 self.common.fail(f"{self.folder} was replaced, or a commit to it has failed")
                 with no_fork():
                     self.common.writable.close()
-                with _registry.lock:
-                    _registry.databases.remove(self)
+                with _registry().lock:
+                    _registry().databases.remove(self)
 
 
 def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]) -> Database:
@@ -101,26 +97,26 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
         with no_fork():
             create_if_missing(folder)
         identity = _identity(folder / STATE)
-        with _registry.lock:
-            opening = _registry.opening.setdefault(identity, threading.Lock())
+        with _registry().lock:
+            opening = _registry().opening.setdefault(identity, threading.Lock())
         while not opening.acquire(timeout=ASK_S):
             if not keep_waiting():
                 raise Unavailable(f"{folder} is still being opened")
         turn.callback(opening.release)
-        for known in _registry.databases.copy():
+        for known in _registry().databases.copy():
             if known.identity == identity or known.folder == folder:
                 if known.is_usable() and _use(known, shared):
                     return known
                 known.close()
         database = Database(folder, _open(folder, shared, now, keep_waiting))
-        with _registry.lock:
-            _registry.databases.append(database)
+        with _registry().lock:
+            _registry().databases.append(database)
         return database
 
 
 def _use(database: Database, shared: bool) -> bool:
     """False if its last user has just left."""
-    with _registry.lock:
+    with _registry().lock:
         if not database.users:
             return False
         if isinstance(database.common, SharedCommon) != shared:

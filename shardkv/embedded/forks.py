@@ -3,7 +3,8 @@
 A forked process knows what to do with an open database. Of a half-open one it would keep file locks, which shut out other
 processes, and an LMDB environment, which keeps it from opening the store itself.
 
-Each side announces itself and then looks for the other. There is no lock (see the rule of `shardkv.client.loop`).
+Each side announces itself and then looks for the other. There is no lock (see the rule of `shardkv.client.loop`). A fork
+that skips Python's hooks does not wait. Its child may then get `Unavailable`.
 """
 
 from __future__ import annotations
@@ -14,42 +15,39 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import get_ident
 
+from shardkv.store.process_local import ProcessLocal
+
 _PAUSE_S = 0.001
 _PAUSES = 5000
 """Neither side waits longer: the disk may hang, or a signal handler may have paused the thread that forks."""
 
-_busy: set[int] = set()
-_forking: set[int] = set()
+_busy = ProcessLocal(set[int])
+_forking = ProcessLocal(set[int])
 
 
 @contextmanager
 def no_fork() -> Iterator[None]:
     """Other threads wait for the end of this block before they fork. Do not nest it."""
     thread = get_ident()
-    _busy.add(thread)
+    _busy().add(thread)
     try:
         for _ in range(_PAUSES):
-            if not _forking:
+            if not _forking():
                 break
-            _busy.discard(thread)
+            _busy().discard(thread)
             time.sleep(_PAUSE_S)
-            _busy.add(thread)
+            _busy().add(thread)
         yield
     finally:
-        _busy.discard(thread)
+        _busy().discard(thread)
 
 
 def _before() -> None:
-    _forking.add(thread := get_ident())
+    _forking().add(thread := get_ident())
     for _ in range(_PAUSES):
-        if _busy <= {thread}:
+        if _busy() <= {thread}:
             break
         time.sleep(_PAUSE_S)
 
 
-def _in_child() -> None:
-    _busy.clear()
-    _forking.clear()
-
-
-os.register_at_fork(before=_before, after_in_parent=lambda: _forking.discard(get_ident()), after_in_child=_in_child)
+os.register_at_fork(before=_before, after_in_parent=lambda: _forking().discard(get_ident()))

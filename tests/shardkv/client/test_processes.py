@@ -6,6 +6,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack
 
+import pytest
 import trio
 
 from shardkv.codes import Code
@@ -14,7 +15,7 @@ from shardkv.raftlog.net.base import Request
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
 
 FORKED = """
-import os, sys
+import ctypes, os, sys
 from random import Random
 import trio
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -24,7 +25,7 @@ async def main():
     async with TcpRpcClient() as rpc:
         kv = make_group_client(rpc, [sys.argv[1]], rng=Random(1), gid=int(sys.argv[2]))
         await kv.put("k", b"before")
-        child = os.fork()
+        child = eval(sys.argv[3])()
         if child:
             assert os.waitpid(child, 0)[1] == 0
         await kv.put("k", b"parent" if child else b"child")
@@ -35,7 +36,8 @@ trio.run(main)
 """
 
 
-async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_its_own() -> None:
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
+async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_its_own(fork: str) -> None:
     """Otherwise a put of the child would have the number of one of the parent, and get the answer to that."""
     with trio.fail_after(LIMIT_S):
         async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
@@ -50,7 +52,9 @@ async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_it
                 return [Code.OK, 1, 0]
 
             await world.start(0, Requests(answer))
-            await trio.run_process([sys.executable, "-c", FORKED, world.address(0), str(GID)], stderr=subprocess.STDOUT)
+            await trio.run_process(
+                [sys.executable, "-c", FORKED, world.address(0), str(GID), fork], stderr=subprocess.STDOUT
+            )
             nursery.cancel_scope.cancel()
     sessions, connections = zip(*puts.values(), strict=True)
     for first, child, parent in (sessions, connections):

@@ -1,10 +1,12 @@
-"""The client under gunicorn, uvloop and gevent, before type checkers, and in other versions of Python. `make test-tools` puts
-the packages into a folder of their own."""
+"""The client under gunicorn, uWSGI, uvloop and gevent, before type checkers, and in other versions of Python.
+`make test-tools` puts the packages into a folder of their own."""
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -49,6 +51,11 @@ def app(environ, start_response):
 """
 
 
+def count_at(port: socket.socket) -> int:
+    with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port.getsockname()[1]}", timeout=LIMIT_S) as answer:
+        return int(answer.read())
+
+
 def test_gunicorn_with_threads_and_preload(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     installed("services", monkeypatch)
     (tmp_path / "counter.py").write_text(APPLICATION.format(address=cluster.address))
@@ -59,19 +66,44 @@ def test_gunicorn_with_threads_and_preload(cluster: Cluster, tmp_path: Path, mon
         command = [sys.executable, "-m", "gunicorn", *options]
         server = subprocess.Popen(command, cwd=tmp_path, pass_fds=[port.fileno()], stderr=subprocess.PIPE, text=True)
 
-        def ask(_: int) -> int:
-            url = f"http://127.0.0.1:{port.getsockname()[1]}"
-            with build_opener(ProxyHandler({})).open(url, timeout=LIMIT_S) as answer:
-                return int(answer.read())
-
         try:
-            assert sorted(pool.map(ask, range(30))) == list(range(1, 31))
+            assert sorted(pool.map(count_at, [port] * 30)) == list(range(1, 31))
         finally:
             server.terminate()
             log = server.communicate(timeout=LIMIT_S)[1]
     assert server.returncode == 0 and "Traceback" not in log, log
     with shardkv.connect_sync(cluster.address) as kv:
         assert int(kv.get("exits").value) == 1 + log.count("Worker exiting") > 1
+
+
+@pytest.mark.parametrize("is_embedded", [True, False])
+def test_the_counter_of_the_guide_under_uwsgi(cluster: Cluster, tmp_path: Path, is_embedded: bool) -> None:
+    """uWSGI forks without Python's hooks. A worker that hangs at its exit gets "NO MERCY"."""
+    if shutil.which("uwsgi_python3") is None:
+        pytest.skip("uWSGI is not installed: `make test-tools` does that")
+    counter = (ROOT / "docs/guide/embedded.md").read_text().partition("`counter.py`:")[2].split("```")[1]
+    opening = 'open_sync("visits", shared=True'
+    assert opening in counter
+    chosen = opening if is_embedded else f'connect_sync("{cluster.address}"'
+    (tmp_path / "counter.py").write_text(counter.removeprefix("python").replace(opening, f"{chosen}, deadline_s=60"))
+    with socket.create_server(("127.0.0.1", 0)) as port, ThreadPoolExecutor(4) as pool:
+        options = (
+            f"--master --processes 2 --threads 2 --need-app --module counter:app --http-socket fd://{port.fileno()}"
+        )
+        command = ["uwsgi_python3", "--virtualenv", sys.prefix, "--die-on-term", *options.split()]
+        server = subprocess.Popen(
+            command, cwd=tmp_path, pass_fds=[port.fileno()], stderr=subprocess.PIPE, text=True, start_new_session=True
+        )
+
+        try:
+            assert sorted(pool.map(count_at, [port] * 20)) == list(range(1, 21))
+            server.terminate()
+            log = server.communicate(timeout=LIMIT_S)[1]
+        finally:
+            if server.returncode is None:
+                os.killpg(server.pid, signal.SIGKILL)
+                sys.stderr.write(server.communicate()[1])
+    assert server.returncode == 0 and "Traceback" not in log and "NO MERCY" not in log, log
 
 
 TASKS_AND_THREADS = """

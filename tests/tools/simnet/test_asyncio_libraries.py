@@ -82,7 +82,7 @@ def test_our_client_against_a_simulated_cluster(seed):
         assert len(one) > before[0] and len(two) > before[1]
         await host.run(check, cluster, one + two)
 
-    world, others = World(seed, limit_s=100), set(closing)
+    world, others = World(seed, limit_s=100), set(closing())
     world.run(main)
-    assert closing <= others
+    assert closing() <= others
     assert not [line for line in world.report() if "unhandled" in line]

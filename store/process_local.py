@@ -1,0 +1,46 @@
+"""State that a forked process must not take over from its parent.
+
+C code, such as uWSGI, forks without the hooks of `os.register_at_fork`. So this state is found by the process id, and the
+hook only makes a child let go of its parent's files earlier than at its first call. There is no lock (see the rule of
+`shardkv.client.loop`).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from os import getpid  # not looked up each time: a test that patches it must not end the locks of a store
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+_by_process: dict[int, dict[ProcessLocal[Any], Any]] = {getpid(): {}}
+
+
+class ProcessLocal(Generic[T]):
+    """Call it for the value of this process. `make` may be called in vain. A child calls `leave` with its parent's value."""
+
+    def __init__(self, make: Callable[[], T], leave: Callable[[T], object] = id) -> None:
+        self._make, self.leave = make, leave
+
+    def __call__(self) -> T:
+        values = notice_fork()
+        value: T = values[self] if self in values else values.setdefault(self, self._make())
+        return value
+
+
+def notice_fork() -> dict[ProcessLocal[Any], Any]:
+    """If this process is new, leave all that is its parent's. Returns its own values."""
+    if (process := getpid()) not in _by_process:
+        # Trio would hand its next job to an idle thread of the parent. Only its own hook prevents that, by this private name.
+        getattr(sys.modules.get("trio._core._thread_cache"), "clear_worker_threads", int)()
+        for parent in _by_process.copy().keys() - {process}:
+            for local, value in _by_process.pop(parent, {}).items():
+                local.leave(value)
+        _by_process.setdefault(process, {})
+    return _by_process[process]
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=notice_fork)
