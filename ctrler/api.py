@@ -53,6 +53,7 @@ import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.long_waits import LongWaits
 from shardkv.client.router import MEMBERS as MEMBERS_METHOD
 from shardkv.client.router import QUERY as QUERY_METHOD
 from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
@@ -430,6 +431,7 @@ class ControllerClient:
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:
         self._rng = rng or SystemRandom()
         self._group = ControllerCaller(rpc, addresses, rng=self._rng)
+        self._group.waits = LongWaits()
 
     @property
     def requests_sent(self) -> int:

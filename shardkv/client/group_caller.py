@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from shardkv.client.long_waits import LongWaits
 from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Method
@@ -179,6 +180,8 @@ class GroupCaller:
         """Those in progress, without those that may take any time."""
         self._line, self._session_line = trio.lowlevel.ParkingLot(), trio.lowlevel.ParkingLot()
         self._lines = (self._line, self._session_line)
+        self.waits: LongWaits | None = None
+        """Warns if a `call` has no deadline. Not for a router's query, whose callers have their own deadlines."""
         self.is_crowded = False
         """Whether a caller with many calls should `wait_turn` before its next attempt."""
 
@@ -385,7 +388,7 @@ class GroupCaller:
 
         A step of a move is made again after its deadline, so the deadline does not end an attempt whose bytes still move.
         """
-        failures, uncertain = 0, False
+        failures, uncertain, since = 0, False, trio.current_time()
         until = float("inf") if deadline_s is None else trio.current_time() + deadline_s
         with trio.move_on_at(until) as scope:
             while True:
@@ -403,6 +406,10 @@ class GroupCaller:
                     return attempt.reply
                 uncertain, scope.deadline = before or attempt.uncertain, until
                 failures += 1
+                if late_s is not None and attempt.timed_out:  # the request may take any time
+                    since = trio.current_time()
+                elif self.waits is not None:
+                    self.waits.warn(f"group {self.gid} is silent: {self.why}", self.refusal(), since)
                 attempt_s = next_attempt_s(attempt_s, attempt)
                 await trio.sleep(self.pause(failures))
         raise self._timed_out(Maybe if effect and uncertain else Unavailable, deadline_s)

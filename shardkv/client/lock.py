@@ -37,6 +37,7 @@ import trio
 from shardkv import txn
 from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.client.group_caller import another_format
+from shardkv.client.long_waits import repeats_calls
 from shardkv.client.loop import soon_here
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
@@ -445,7 +446,9 @@ class _Hold:
 
     async def _take(self) -> None:
         """Return when the lock is held, with time to renew it."""
+        repeats_calls.set(self.give_up_at == inf)
         while True:
+            refusal = ""
             try:
                 if self._deadline_s != 0:
                     await self._wait_in_queue()
@@ -456,13 +459,15 @@ class _Hold:
                     token = token if await self._prolong(token) else None
             except (Maybe, Unavailable) as error:
                 self._why, token = str(error).removesuffix(_ADVICE), None
-                if self.give_up_at == inf and error._refusal:
-                    self._client._router.tell(error._refusal)
+                refusal = error._refusal
             if token and asked.age_s() < self._sure_s:
                 self.token, self._asked, self._place = token, asked, None
+                repeats_calls.set(False)
                 return
             if token != 0:
                 self._why = self._why if token is None else "they answer too slowly for its ttl"
+                if repeats_calls.get():
+                    self._client._router.waits.warn(f"the lock {self._key!r:.60} is not given: {self._why}", refusal)
                 await trio.sleep(RETRY_S)
             elif self._deadline_s == 0:
                 raise self._timeout()

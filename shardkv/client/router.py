@@ -31,6 +31,7 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S, Begun, GroupCaller, another_format, next_attempt_s
+from shardkv.client.long_waits import LongWaits, is_endless
 from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
@@ -131,9 +132,8 @@ DETOUR_S = 2.0
 """A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
 long, a call tries the group in the configuration once."""
 
-TELL_S = (3.0, 60.0)
-"""A call without a deadline has no error that could tell a refusal. So that is logged: after the first of these
-times, and again after the second."""
+WAKE_S = 3.0
+"""How often a call without a deadline that waits for the controllers sees whether to warn."""
 
 UNSERVED = "no group serves its shard"
 
@@ -179,15 +179,7 @@ class Router:
         """Whether the network is closed. Calls of other tasks may still run, and would try for ever."""
         self._groups: dict[int, GroupCaller] = {}
         self._hints: dict[int, Hint] = {}
-        self._told_at = -inf
-
-    def tell(self, refusal: str) -> None:
-        """Log a refusal, if there is one and the calling task has no deadline. See `TELL_S`."""
-        if refusal and trio.current_effective_deadline() == inf and trio.current_time() >= self._told_at + TELL_S[1]:
-            import logging  # slow to load, and hardly ever needed
-
-            self._told_at = trio.current_time()
-            logging.getLogger("shardkv").warning("shardkv: refused, and trying again: %s", refusal)
+        self.waits = LongWaits()
 
     async def config(self) -> ShardConfig:
         """The configuration. The controllers are asked only if none is known yet."""
@@ -275,16 +267,16 @@ class Router:
 
     async def refresh(self) -> Routing:
         """Ask the controllers for the configuration, and wait for it. Calls at the same time share one query."""
-        answers = self.answers
+        answers, began = self.answers, trio.current_time()
         self._waiting += 1
         self.spare_s = max(trio.current_effective_deadline() - trio.current_time(), 0.0) / 2
         try:
             while self.answers == answers:
                 self.ask()
-                with trio.move_on_after(TELL_S[0] if trio.current_effective_deadline() == inf else inf):
+                with trio.move_on_after(WAKE_S if is_endless() else inf):
                     await self._asked.wait()
                 if self.answers == answers:
-                    self.tell(self.refusal())
+                    self.waits.warn(f"the controllers are silent: {self.why()}", self.refusal(), began)
         finally:
             self._waiting -= 1
             self._limit_query()
@@ -418,7 +410,7 @@ class GroupFinder:
         current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
         self._turned_at = self._detour_at = inf
         """When that was last, and when the next detour is due (`DETOUR_S`)."""
-        self._tell_at = inf
+        self._failing_since = inf
         self._detour = False
         self._answers: int | None = None
         """`Router.answers` when this call first needed the controllers."""
@@ -447,6 +439,7 @@ class GroupFinder:
                 return found
             self._unserved = self._unserved or self.router.why_unserved(self.shard)
             self._ask(check=True)
+            self._warn(self._unserved)
             await trio.sleep(RETRY_S)
 
     async def read(
@@ -478,9 +471,7 @@ class GroupFinder:
         self._failures += 1
         self._refusal = group.refusal()
         self._why = self._refusal or f"group {group.gid} is silent: {group.why}"
-        self._tell_at = min(self._tell_at, trio.current_time() + TELL_S[0])
-        if trio.current_time() >= self._tell_at:
-            self.router.tell(self._refusal)
+        self._warn(self._why, self._refusal)
         await trio.sleep(group.pause(self._failures))
         if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_S:
             self._turn()
@@ -499,8 +490,13 @@ class GroupFinder:
             return
         self._turn()
         self._ask(check=True)
+        self._warn(self._why)
         if self._refusals > 1:
             await trio.sleep(RETRY_S * self.router.rng.uniform(0.5, 1.0))
+
+    def _warn(self, why: str, refusal: str = "") -> None:
+        self._failing_since = min(self._failing_since, trio.current_time())
+        self.router.waits.warn(why, refusal, self._failing_since)
 
     def _turn(self) -> None:
         """Turn to the next group that may serve the shard. Usually there is only one."""

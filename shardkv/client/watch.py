@@ -24,6 +24,7 @@ from typing import Any, Protocol, Self
 import trio
 
 from shardkv.client.group_caller import GroupCaller, another_format
+from shardkv.client.long_waits import repeats_calls
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
 from shardkv.codes import Code
@@ -285,6 +286,7 @@ class Watch:
             self._client._router.rpc.start_soon(partial(self._do, step, shard))
 
     async def _do(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
+        repeats_calls.set(True)
         try:
             try:
                 await self._until_closed(partial(step, shard))
