@@ -19,10 +19,9 @@ from contextlib import suppress
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.space import RESERVE_BYTES as RESERVE_BYTES
 from shardkv.store.space import disk_free
 
-RESERVE_BYTES = 8 << 20
-"""The reserve of each database of a peer."""
 SLACK_BYTES = 256 << 10
 """What any commit may need for the upper pages of its trees, and for the list of free pages."""
 SCATTERED_BYTES = 24 << 20

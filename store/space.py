@@ -19,6 +19,8 @@ from pathlib import Path
 from shardkv.store.engine import Engine
 from shardkv.store.map_size import SETTING
 
+RESERVE_BYTES = 8 << 20
+"""The reserve of each database of a peer."""
 MAP_RESERVE_BYTES = 64 << 20
 """The alarm begins if less of the map is free."""
 DISK_RESERVE_BYTES = 64 << 20
@@ -67,6 +69,8 @@ def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     disk = min(space.disk_free_bytes - space.freed_bytes for space in spaces)
     room = min(space.map_free_bytes for space in spaces)
     wanted = max(space.wanted_bytes for space in spaces) + missing_bytes
+    if missing_bytes:
+        wanted += len(spaces) * RESERVE_BYTES  # they are refilled first
     advice = f"its disk has {disk >> 20} MiB left; free at least {-(-wanted >> 20)} MiB there"
     if missing_bytes:
         return f"out of space, not even deletes are accepted: {advice}"
