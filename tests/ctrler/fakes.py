@@ -23,7 +23,7 @@ from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Method, Put, decode_command
+from shardkv.protocol import InstallChunk, LiveChunk, Method, Put, decode_command
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Applied, NotLeader, plain
 from shardkv.raftlog.types import LEVEL, LogId
@@ -32,6 +32,7 @@ from tests.shardkv.boxes import Box
 
 CALL_S = 0.001
 """How long a call of a group takes."""
+_PAGES = (Method.READ_SHARD, Method.READ_LIVE, InstallChunk, LiveChunk)
 
 
 async def _done(action: Any) -> Any:
@@ -156,6 +157,8 @@ class Group:
         self.gid, self._shards = gid, shards
         self.addresses = [f"at-{gid}"]
         self.down = False
+        self.busy = False
+        """It asks for a rest after each page."""
         self.before, self.after = Hooks(), Hooks()
         self.asked: list[Any] = []
         """All commands and methods, also those that got no answer."""
@@ -179,7 +182,7 @@ class Group:
         if type(reply) is not list:
             reply = loads(dumps(self._reply(method, args)))
         await self.after.run(what)
-        return reply
+        return [*reply, 1] if self.busy and what in _PAGES else reply
 
     def _reply(self, method: int, args: list[Any]) -> list[Any]:
         match method:

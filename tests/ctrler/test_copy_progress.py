@@ -11,7 +11,18 @@ import pytest
 
 from shardkv import ctrler
 from shardkv.ctrler import copy_progress
-from shardkv.ctrler.copy_progress import LOSSES_MAX, NOTE_EVERY_S, START_AGAIN, URGENT_PAGES, Action, CopyProgress
+from shardkv.ctrler.copy_progress import (
+    FROZEN_BYTES,
+    LOSSES_MAX,
+    NOTE_EVERY_S,
+    SENT_TIMES,
+    START_AGAIN,
+    URGENT_PAGES,
+    Action,
+    CopyProgress,
+    fits_a_page,
+)
+from shardkv.limits import MAX_COPY_ROWS
 from shardkv.raftlog.features import LIVE_MOVES
 from shardkv.replies import ShardPage, ShardStatus
 from shardkv.shard_copy import EMPTY_SUMMARY, live_position
@@ -170,9 +181,97 @@ def test_after_a_page_without_rows_the_rows_come_first():
     assert turns == [True, False, True]
 
 
-def test_an_event_of_another_action_cannot_lead_to_an_install_before_the_freeze():
-    with pytest.raises(AssertionError, match="COPY_LIVE"):
-        live_copy().probed(b"")
+def test_only_the_events_of_the_table_end_an_action():
+    """Another one could lead to an install before the freeze."""
+    table = set(re.findall(r"^ +([A-Z_]+) +([a-z_]+)", copy_progress.__doc__, re.MULTILINE))
+    events = {"probed": [b""], "measured": [None, 0], "noted": [0, 0, 0], "pages_ended": [0], "no_room": [0]}
+    events |= {"reserved": [], "frozen": [EMPTY_SUMMARY], "refused": [""]}
+    for action, (name, args) in product(Action, events.items()):
+        if (action.name, name) not in table:
+            copy = live_copy()
+            copy.action = action
+            with pytest.raises(AssertionError, match=action.name):
+                getattr(copy, name)(*args, **{"waited": False} if name == "reserved" else {})
+
+
+def test_a_shard_is_small_up_to_a_full_page():
+    assert fits_a_page(0, PAGE, PAGE) and not fits_a_page(0, PAGE + 1, PAGE)
+    assert fits_a_page(MAX_COPY_ROWS, 0, 1 << 20) and not fits_a_page(MAX_COPY_ROWS + 1, 0, 1 << 20)
+
+
+def test_a_live_copy_rests_for_one_size_of_its_shard_and_falls_back_beyond_several_unless_it_has_caught_up():
+    copy, throttled = live_copy(), []
+    for _ in range(SENT_TIMES):
+        throttled.append(copy.is_throttled)
+        copy.page_sent(ROWS._replace(entries=bytes(LARGE)), LIVE, None, PAGE)
+    assert (throttled[:2], copy.fallback) == ([True, False], "")
+    copy.page_sent(CAUGHT_UP._replace(patches=b"x"), LIVE, None, PAGE)
+    assert (copy.phase, copy.fallback) == ("catching up", "")
+    copy.page_sent(DELETES, LIVE, None, PAGE)
+    assert copy.fallback
+
+
+@pytest.mark.parametrize(("page", "falls_back"), [(DELETES, True), (ROWS._replace(entries=b"x"), False)])
+def test_a_full_page_of_short_patches_counts_as_half_a_page(page, falls_back):
+    copy = live_copy()
+    for _ in range(2 * SENT_TIMES + 1):
+        copy.page_sent(page, LIVE, None, PAGE)
+    assert bool(copy.fallback) == falls_back
+
+
+def test_a_page_that_the_target_has_not_taken_counts_for_nothing():
+    copy = live_copy()
+    for _ in range(SENT_TIMES + LOSSES_MAX):
+        for page in (ROWS, START_AGAIN):
+            copy.page_sent(page, live_position(END, 2), None, PAGE)
+    assert (copy.copied, copy.fallback, copy.is_throttled) == (0, "", True)
+
+
+def test_only_the_last_catching_up_is_limited_to_a_few_pages():
+    copy = live_copy()
+    assert copy.reads_on(ROWS, URGENT_PAGES, 0.0)
+    copy.page_sent(CAUGHT_UP, LIVE, None, PAGE)
+    copy.pages_ended(0.0)
+    copy.reserved(waited=False)
+    assert [copy.reads_on(ROWS, count, 0.0) for count in (URGENT_PAGES - 1, URGENT_PAGES)] == [True, False]
+
+
+def test_a_copy_that_has_begun_stays_live_and_keeps_its_phase_if_the_shard_shrinks():
+    copy = live_copy()
+    copy.page_sent(DELETES, LIVE, None, PAGE)
+    copy.pages_ended(NOTE_EVERY_S)
+    copy.noted(0, SMALL, NOTE_EVERY_S)
+    assert (copy.action, copy.phase) == (Action.COPY_LIVE, "catching up")
+
+
+def test_a_live_copy_that_another_controller_has_frozen_waits_for_no_room_and_is_no_fallback():
+    copy = live_copy()
+    copy.page_sent(ROWS, HALF, None, PAGE)
+    copy.pages_ended(0.0)
+    assert (copy.action, copy.waits_for_room) == (Action.RESERVE, False)
+    copy.reserved(waited=False)
+    copy.frozen(EMPTY_SUMMARY._replace(size=2 * FROZEN_BYTES, last=END))
+    for _ in range(2 * SENT_TIMES):
+        copy.page_sent(ROWS, LIVE, None, PAGE)
+    assert (copy.phase, copy.fallback) == ("frozen", "")
+    copy.page_sent(START_AGAIN, b"", None, PAGE)
+    assert "lost track" in copy.fallback
+
+
+@pytest.mark.parametrize(
+    ("level", "size", "warnings"),
+    [(LIVE_MOVES, FROZEN_BYTES, [0, 1]), (LIVE_MOVES, FROZEN_BYTES + 1, [1, 1]), (LIVE_MOVES - 1, 1 << 30, [0, 0])],
+)
+def test_a_frozen_or_refused_copy_is_a_fallback_only_if_it_could_have_been_live(level, size, warnings):
+    told = []
+    copy = CopyProgress(PAGE, level, told.append, has_clients=True)
+    copy.probed(b"")
+    copy.measured(ShardStatus(0, "frozen", 1, 2, 0, size, 0, 0), 0.0)
+    copy.reserved(waited=False)
+    copy.frozen(EMPTY_SUMMARY._replace(size=size))
+    before = len(told)
+    copy.refused("it differs")
+    assert [before, len(told)] == warnings
 
 
 def test_the_map_of_the_package_names_each_module():
