@@ -85,12 +85,14 @@ async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStat
     return statuses_of(reply) if reply.code is Code.OK else []
 
 
-async def _fits(group: ShardGroup, config: ShardConfig, deadline_s: float, *, heard: bool = False) -> bool:
-    """`heard`: a peer has said that the group has had shards. Raises `Unavailable`.
+async def _fits(
+    group: ShardGroup, config: ShardConfig, rows: Sequence[ShardStatus], deadline_s: float, *, heard: bool = False
+) -> bool:
+    """`rows` are the group's first answer. `heard`: a peer has said that the group has had shards.
 
     The peer that answers may be behind, and have only some of the shards that `up --from` has just installed, or none.
     It gets `CATCH_UP_S` to show them all."""
-    given, rows = config.shards_of(group.gid), await _shards_of(group, deadline_s)
+    given = config.shards_of(group.gid)
     if not has_a_past(rows, given, config.num) and (not heard or any(row.num for row in rows)):
         return True
     wanted = {(shard, "serving", config.num) for shard in given}
@@ -109,7 +111,7 @@ async def refuse_a_past(config: ShardConfig, groups: Sequence[ShardGroup], heard
 
     async def ask(group: ShardGroup) -> None:
         with suppress(Unavailable):
-            if not await _fits(group, config, ANSWER_S, heard=group.gid in heard):
+            if not await _fits(group, config, await _shards_of(group, ANSWER_S), ANSWER_S, heard=group.gid in heard):
                 old.add(group.gid)
 
     await for_all(groups, ask)
@@ -119,13 +121,18 @@ async def refuse_a_past(config: ShardConfig, groups: Sequence[ShardGroup], heard
 
 async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
     """Before the first change installs anything: wait until each of its groups has shown that it has no past. Raises
-    `UnexpectedReply` if one has, and `Unavailable` after a while."""
+    `UnexpectedReply` if one has, or is being filled, and `Unavailable` after a while."""
 
     async def wait_for(group: ShardGroup) -> None:
         for shard in config.shards_of(group.gid)[:1]:
             report(MoveStep(shard, "probe", group.gid, trio.current_time()), shard)
-            fits = await _fits(group, config, 4 * ANSWER_S)
+            rows = await _shards_of(group, 4 * ANSWER_S)
+            fits = await _fits(group, config, rows, 4 * ANSWER_S)
             report(None, shard)
+            if fits and any(row.state == "staging" and row.rows for row in rows):
+                # The shards that this copy has not begun would be created empty, and it would take them for finished.
+                again = "if `shardkv up --from FOLDER` has ended, run it again"
+                raise UnexpectedReply(f"group {group.gid} has a part of a copy: {again}")
             if not fits:
                 raise UnexpectedReply(f"group {group.gid} has had shards: {REBUILD_THEM} after `shardkv ctrl renew`")
 

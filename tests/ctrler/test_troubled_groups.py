@@ -91,6 +91,20 @@ async def test_the_first_change_installs_nothing_while_a_group_is_silent_or_if_i
 
 
 @on_fakes
+async def test_the_first_change_creates_no_shard_while_a_copy_from_a_folder_is_unfinished(rig):
+    """`up --from` has sent one page to group 2. Run again, it would skip each shard that is served."""
+    controller = rig.controller(heard=())
+    rig[2].box.do(InstallChunk(1, 1, b"", b""))
+    rig[2].box.do(InstallChunk(3, 1, b"", encode_entries([(b"\0a", bytes(7) + b"\1")])))
+    join = await rig.begin(controller.join, at(1, 2))
+    assert (rig[1].shards(), rig[2].shards()) == ([], [])
+    assert "group 2 has a part of a copy: if `shardkv up --from FOLDER`" in str(await join.end())
+    rig[2].box.do(Install(3, 1, EMPTY_SUMMARY))  # drops the rows: a copy that is only probed holds nothing up
+    await controller.init_controller()
+    assert await rig.owners() == (1, 2, 1, 2)
+
+
+@on_fakes
 async def test_the_own_shards_of_an_interrupted_first_change_are_no_past(rig):
     rig[1].before(Install, trio.sleep_forever)
     await (await rig.begin(rig.controller(heard=()).join, at(1))).kill()
