@@ -21,10 +21,11 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.ask.beside import AtHand, end_of_logs, heading_of
+from shardkv.tools.inspect.ask.group_history import groups_of
 from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
+from shardkv.tools.inspect.ask.traces import one_cluster, read_trace, readable_traces
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
 from shardkv.tools.inspect.judge.timeline import configurations
@@ -231,24 +232,22 @@ class Disks:
     def configurations(self) -> tuple[ShardConfig, ...]:
         """The configurations that have been in force, oldest first, as the controllers' disks show them. Raises
         `DiskError` if no controller can be read."""
-        traces: list[PeerTrace] = []
-        why = f"{self.directory} has no controller that can be read"
-        for peer in self.peers.values():
-            try:
-                traces += [read_trace(peer.directory, traces)] if peer.gid == 0 else []
-            except Unreadable as error:
-                why = error.message
+        places = [peer.directory for peer in self.peers.values() if peer.gid == 0]
+        with _disk_errors():
+            traces = readable_traces(places) or [*map(read_trace, places)]  # which raises the reason
         if not any(_is_controller(trace.head) for trace in traces):
-            raise DiskError(why)
+            raise DiskError(f"{self.directory} has no controller that can be read")
         return tuple(
             ShardConfig(one.num, tuple(one.shards), {int(gid): tuple(names) for gid, names in one.groups.items()})
-            for one in configurations(traces)
+            for one in configurations(groups_of(traces))
             if one.finished
         )
 
     def verdict(self) -> Verdict:
         """Check every record, and compare the peers. What cannot be read is a finding, not an error."""
         found = judge([self.directory])
+        for gap in found.gaps:
+            logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, gap)
         return Verdict(found.result, found.findings, found.suspects)
 
     def lost_writes(self, *others: str | os.PathLike[str]) -> LostWrites:

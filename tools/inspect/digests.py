@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import weakref
-from itertools import product
+from collections.abc import Iterator
+from itertools import groupby, product
+from operator import eq
 from tempfile import SpooledTemporaryFile
 
 DIGEST_BYTES = 8
@@ -15,13 +17,13 @@ SPOOL_BYTES = 1 << 18
 
 
 class Digests:
-    """Whoever reads a peer's entries adds them here, so none is read again. `has_past`: that included its kept past."""
+    """Whoever reads a peer's entries adds them here, so none is read again. `read_later`: after its log's shape."""
 
     def __init__(self) -> None:
         self._file = SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115
         weakref.finalize(self, self._file.close)
         self._spans: list[list[int]] = []  # the first index, the last one, and the offset in the file
-        self.last, self.has_past = 0, False
+        self.last, self.read_later = 0, False
 
     def add(self, first: int, in_hex: str) -> None:
         """Those of consecutive entries."""
@@ -38,16 +40,21 @@ class Digests:
                 return self._file.read((last - first + 1) * DIGEST_BYTES)
         return b""
 
+    def stretches(self, other: Digests) -> Iterator[tuple[int, int, bool]]:
+        """The entries that both have, as (first, last, whether they are equal)."""
+        done = 0
+        for low, high in sorted((max(a[0], b[0]), min(a[1], b[1])) for a, b in product(self._spans, other._spans)):
+            for first in range(max(low, done + 1), high + 1, CHUNK):
+                done = min(first + CHUNK - 1, high)
+                ours, theirs = (memoryview(one.read(first, done)).cast("Q") for one in (self, other))
+                for same, some in [(True, ours)] if ours == theirs else groupby(map(eq, ours, theirs)):
+                    yield first, (first := first + len(list(some))) - 1, same
+
     def compare(self, other: Digests, through: int) -> tuple[int, int]:
         """The last index that both have before their first difference, and the index of that. 0 for none."""
         equal = 0
-        for low, high in sorted(
-            (max(a[0], b[0]), min(a[1], b[1], through)) for a, b in product(self._spans, other._spans)
-        ):
-            for first in range(max(low, equal + 1), high + 1, CHUNK):
-                last = min(first + CHUNK - 1, high)
-                if (ours := self.read(first, last)) != (theirs := other.read(first, last)):
-                    index = first + next(at for at, byte in enumerate(ours) if byte != theirs[at]) // DIGEST_BYTES
-                    return index - 1 if index > first else equal, index
-                equal = last
+        for first, last, same in self.stretches(other):
+            if first <= through and not same:
+                return equal, first
+            equal = min(last, through) if first <= through else equal
         return equal, 0

@@ -120,6 +120,8 @@ class Facts:
     """Whether an entry of its log or recent past deletes a shard that was served, after `--accept-loss`."""
     past_damage: str = ""
     """What is wrong with its recent past. Empty in the answer of an older peer."""
+    kept: tuple[int, int] | None = None
+    """The first and the last compacted entry that it has. Only `verify` tells it, and not that of an older peer."""
     disk_ids: Mapping[int, int] = field(default_factory=dict)
     """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
 

@@ -146,13 +146,13 @@ def test_a_write_of_the_key_after_its_operations_were_read_is_mentioned(
     entries = log(p.Put(b"k", b"1"), written)
     directory = Made(0, entries[:2], 3, gid=0).write(tmp_path)
 
-    def write_before_the_get(verb: str, *args: Any, ask: Any = peer_history.ask, **options: Any) -> Any:
+    def write_before_the_get(verb: str, *args: Any, ask: Any = peer_history.maybe, **options: Any) -> Any:
         if verb == "get":
             shutil.rmtree(directory)
             Made(0, entries, 4, gid=0).write(tmp_path)
         return ask(verb, *args, **options)
 
-    monkeypatch.setattr(peer_history, "ask", write_before_the_get)
+    monkeypatch.setattr(peer_history, "maybe", write_before_the_get)
     out = run("history", tmp_path, "k")[1]
     assert "now, at index 4" in out
     assert "operations after index 3 may be missing" in out

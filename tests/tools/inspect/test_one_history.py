@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
@@ -13,11 +15,13 @@ import pytest
 import trio
 
 from shardkv import disks
+from shardkv.peer.past_format import Piece
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.tools.cli.inspect.commands import SECTIONS
 from shardkv.tools.demos.stories import LIMITS
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.read.follow import follow
+from shardkv.tools.inspect.read.sums import sums
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
@@ -26,7 +30,7 @@ from tests.tools.inspect.helpers import browser_data, in_this_process, run
 pytestmark = pytest.mark.slow
 
 
-def play(folder: Path, value: bytes = b"paid", ends: int = 1) -> float:
+def play(folder: Path, value: bytes = b"paid", ends: int = 1, final: bytes = b"") -> float:
     """Writes `before` and `after` a compaction. Returns a time at which "order" existed."""
 
     async def body(world) -> float:
@@ -47,7 +51,7 @@ def play(folder: Path, value: bytes = b"paid", ends: int = 1) -> float:
         await trio.sleep(1)
         await kv.delete("order")
         for _ in range(ends):
-            await kv.put("last", value)
+            await kv.put("last", final or value)
         await trio.sleep(5)
         write_directories(cluster._raft_groups(), folder / "before")
         for node in (peer.node for group in cluster._raft_groups() for peer in group.peers.values()):
@@ -74,6 +78,9 @@ def played(tmp_path_factory: pytest.TempPathFactory):
 QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it can change the answer
     "log": ("log {}", "gid index term text operations fate", "are compacted"),
     "log of a peer": ("log {}/server-1-1 --from 1", "index text operations", "are compacted"),
+    "log of the peer without a past": ("log {}/server-1-0 --from 1", "index text operations", "are compacted"),
+    "history of that peer": ("history {}/server-1-0 order", "index text outcome by", "are compacted"),
+    "replay of that peer": ("replay {}/server-1-0 --to-index 5", "at state_hash", "cannot be reached"),
     "history": ("history {} order", "index text outcome by", "are compacted"),
     "timeline": ("timeline {}", "time_ms peer kind text", "are compacted"),
     "config-history": ("config-history {}", "num posted_ms in_force_ms source moves", "are compacted"),
@@ -83,9 +90,9 @@ QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it c
     "replay": ("replay {}/server-1-1 --to-index 5", "at state_hash", "cannot be reached"),
     "sessions": ("sessions {}/server-1-1 --through-log", "client replies", None),
     "info": ("info {}", "name last config_committed", None),
-    "diff": ("diff {} --group 1", "lasts findings", None),
+    "diff": ("diff {} --group 1", "lasts findings first_difference", "are compacted"),
     "lost": ("lost {}", "count", None),
-    "verdict": ("verdict {}", "result configuration", None),
+    "verdict": ("verdict {}", "result configuration", "are compacted"),
     "verify": ("verify {}", "", None),
 }
 COPIES = {
@@ -132,16 +139,20 @@ def test_each_answer_is_equal_or_names_the_gap(played, question: str) -> None:
         # A crash is dated by what the peer's log still has, and shiviz also tells which entries that is.
         rows = [row for row in rows if row.get("kind") != "crash" and " entry " in row.get("event", " entry ")]
         found = [json.dumps([row.get(key) for key in keys.split()]) for row in rows if row.keys() & keys.split()]
-        assert found or code or not keys or name == "none"
+        assert found or code or not keys or name != "before"
         return (code, sorted(found)), out + said
 
     whole = answer("before")[0]
     assert whole[0] == 0
-    for name in ("after", "one"):
+    lacking = ["one", "none"] if "server-1-0" in words else ["none"]
+    for name in ("after", "one", "none"):
         found, said = answer(name)
-        assert found == whole and (gap is None or gap not in said), name
-    found, said = answer("none")
-    assert found == whole if gap is None else gap in said and "no such" not in said
+        if gap is not None and name in lacking:
+            assert gap in said and "no such" not in said, name
+        else:  # the verdict compares each peer, so it misses the past of any
+            assert found == whole and (gap is not None and gap in said) == ((question, name) == ("verdict", "one")), (
+                name
+            )
 
 
 def test_python_and_the_page_have_the_same_history(played, caplog: pytest.LogCaptureFixture) -> None:
@@ -153,12 +164,27 @@ def test_python_and_the_page_have_the_same_history(played, caplog: pytest.LogCap
         run(folder / name, "--html", folder / "page.html")
         page = [(entry[:6], entry[7]) for entry in browser_data(folder / "page.html")[1] if entry[3]]
         assert list(AtHand(peer.directory).token_names.values()) == ["cron"]
-        values = disks.cluster_state(folder / name, at=at).values
-        return [list(peer.entries(1, peer.last)), peer.state(5), opened.configurations(), values, page]
+        values, lost = disks.cluster_state(folder / name, at=at).values, opened.lost_writes()
+        past = [list(peer.entries(1, peer.last)), peer.state(5), values, page]
+        return [*past, opened.configurations(), peer.starts(), peer.state(), list(lost.writes), lost.limits]
+
+    def warns(call: Callable[[], object]) -> bool:
+        caplog.clear()
+        call()
+        return "are compacted" in caplog.text
 
     assert answers("before") == answers("after") == answers("one") and not caplog.text
-    assert not list(disks.open(folder / "after").peers["server-1-1"].entries()), "by default only the log"
-    assert not list(disks.open(folder / "none").peers["server-1-1"].entries(1)) and "are compacted" in caplog.text
+    after, one, none = (disks.open(folder / name) for name in ("after", "one", "none"))
+    assert not list(after.peers["server-1-1"].entries()), "by default only the log"
+    assert {opened.verdict().result for opened in (disks.open(folder / "before"), after, one, none)} == {"fine"}
+    assert not warns(after.verdict) and warns(one.verdict) and warns(none.verdict)
+    assert none.configurations() == after.configurations()
+    for peer in (one.peers["server-1-0"], none.peers["server-1-1"]):
+        assert warns(partial(list, peer.entries(1))) and peer.starts() == after.peers[peer.name].starts()
+        with pytest.raises(disks.DiskError, match="cannot be reached"):
+            peer.state(5)
+    with pytest.raises(disks.DiskError, match="the earliest time"):
+        disks.cluster_state(folder / "none", at=at)
 
 
 def test_without_the_entries_no_peer_is_credited_and_no_token_is_denied(played) -> None:
@@ -176,9 +202,11 @@ def test_a_gap_names_the_corrupt_past(played, tmp_path: Path) -> None:
         assert "server-1-1: the recent past has 1 corrupt file" in run(verb, tmp_path / "copy", "--json")[2]
 
 
-@pytest.mark.parametrize("ends", [1, 2], ids=["equally long", "one is longer"])
-def test_a_fork_is_found_in_compacted_entries(played, ends: int, tmp_path: Path) -> None:
-    play(tmp_path, b"owed", ends)
+@pytest.mark.parametrize(
+    ("ends", "last"), [(1, b""), (2, b""), (1, b"paid")], ids=["equally long", "one is longer", "the ends are equal"]
+)
+def test_a_fork_is_found_in_compacted_entries(played, ends: int, last: bytes, tmp_path: Path) -> None:
+    play(tmp_path, b"owed", ends, last)
     shutil.rmtree(tmp_path / "after/server-1-0")
     shutil.copytree(played[0] / "after/server-1-0", tmp_path / "after/server-1-0")
     out = run("log", tmp_path / "after", "--key", "order", "--kind", "put", "--json")[1]
@@ -189,8 +217,18 @@ def test_a_fork_is_found_in_compacted_entries(played, ends: int, tmp_path: Path)
         "verify": "committed entry {} at",
         "diff --group 1": "the first difference is at index {}: conflict",
         "history last": "different things at index {}:",
-        "lost": "put last",
+        **({} if last else {"lost": "put last"}),
     }.items():
         verb, *rest = words.split()
         code, out, _ = run(verb, tmp_path / "after", *rest)
         assert code == 1 and text.format(rows[0]["index"]) in " ".join(out.split()), out
+
+
+def test_equal_pasts_are_not_decoded(played, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One peer has the entries in its past, and the other one in its log."""
+    mixed = shutil.copytree(played[0] / "after", played[0] / "mixed", ignore=shutil.ignore_patterns("server-1-0"))
+    shutil.copytree(played[0] / "before/server-1-0", mixed / "server-1-0", ignore=shutil.ignore_patterns("past"))
+    first, second = (sums(mixed / f"server-1-{peer}", [1, 4, 5, 10, 99])["sums"] for peer in (0, 1))
+    assert first == second and len(set(first)) == 4 and first[-1] is None
+    monkeypatch.setattr(Piece, "entries", lambda piece: 1 / 0)
+    assert run("verdict", mixed)[0] == run("diff", mixed, "--group", 1)[0] == 0

@@ -165,10 +165,10 @@ def test_the_page_of_a_large_log_is_small() -> None:
         {"type": "journal", "time_ms": NOON_MS + n, "boot": 1, "name": name, "term": n, "peer": 0}
         for n, name in enumerate(["candidate", "leader", "vote", "follow"] * 1024)
     ]
-    trace = PeerTrace(PeerSummary.from_row(head), journal=journal, runs=runs)
+    traces = [PeerTrace(PeerSummary.from_row(head | {"name": f"server-1-{n}"}), journal, runs) for n in range(3)]
     shards = [1 + shard % 2 for shard in range(1000)]
     config = Configuration(1, 1, 2, "", None, None, "log", True, {}, shards)
-    text = page([trace] * 3, events([trace]), [config] * 1000).html()
+    text = page(traces, events(traces[:1]), [config] * 1000).html()
     assert len(text.encode()) < 2_000_000
     cells = [
         span.text for span in Seen(text).spans if span.text.startswith("has 1 to ") or " to 1000000 of " in span.text

@@ -15,15 +15,16 @@ from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, places, progress_bar, show, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
-from shardkv.tools.inspect.ask.reader import ask, is_address, read_each
+from shardkv.tools.inspect.ask.beside import heading_of
+from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
+from shardkv.tools.inspect.ask.reader import is_address, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import PeerTrace, gaps_of, groups_of, old_traces, one_cluster, read_traces
-from shardkv.tools.inspect.judge.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
+from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, read_traces
+from shardkv.tools.inspect.judge.diff import DiffSummary, Range, compare
 from shardkv.tools.inspect.judge.timeline import Configuration, ShardMove, configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
 from shardkv.tools.inspect.show.timeline_text import timeline_lines
 from shardkv.tools.inspect.show.verdict_text import headline
-from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, clock, has_no_log, named, ranges, safe, span
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -51,60 +52,41 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     also: first last term state by voters committed merge; last: entries copies fatal first_difference lasts findings
     not_compared.
     """
-    merged: list[MergedRange] = []
-    copies, worst = _logs(directories, gid)
-    group, faults = compare_group([copy.place for copy in copies])
-    if any(index <= copy.base for index, _, _ in group.history.conflicts for copy in copies):
-        copies, _ = _logs([copy.place for copy in copies], gid, kept=True)
-    done = compare(
-        copies,
-        lambda found: show([with_old_keys("diff", asdict(found))], as_json, lambda _: _range_line(found)),
-        merged.append if merge else None,
-        group.commitment,
-    )
-    done.findings = [found.text if found.place == group.place else f"{found.place}: {found.text}" for found in faults]
+    history, worst = _logs(directories, gid)
+    group, faults = compare_group(list(history.places.values()))
+    found, merged, done = compare(history, group.commitment)
+    lines = map(_range_line, found)
+    show((with_old_keys("diff", asdict(one)) for one in found), as_json, lambda _: next(lines))
+    for gap in history.gaps(damaged=False):
+        warn(f"not compared: {gap}")
+    done.findings = [one.text if one.place == group.place else f"{one.place}: {one.text}" for one in faults]
     done.fatal = done.fatal or bool(faults)
-    there = {copy.head.peer for copy in copies}
+    there = {log.head.peer for log in history.traces.values()}
     done.not_compared = [peer_name(group.gid, peer) for peer in sorted(group.voters) if peer not in there]
-    show([{**asdict(one), "merge": True} for one in merged], as_json, _merged_line)
-    show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, copies)))
+    show([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_line)
+    show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, history)))
     sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
 
 
-def _logs(directories: Sequence[Path], gid: int | None, *, kept: bool = False) -> tuple[list[LogCopy], int]:
-    """The logs of one group's peers, and the worst exit code of peers that cannot be read."""
-    logs: list[tuple[Path, PeerSummary, Iterator[Row]]] = []
-
-    def read(place: Path) -> None:
-        answer = ask("sketch", place, kept=kept and not is_address(place))
-        head = PeerSummary.from_row(next(answer))
-        if gid in (None, head.gid) and head.store == "kvsrv":
-            warn(has_no_log(head.directory, bytes.fromhex(head.cluster)))
-        elif gid in (None, head.gid):
-            logs.append((place, head, answer))
-            if head.gid == logs[0][1].gid:
-                return
-        answer.close()  # only the readers of one group stay: a cluster may have hundreds of peers
-
-    _, worst = read_each(read, directories)
-    one_cluster([head for _, head, _ in logs], UNREACHABLE)
-    groups = sorted({head.gid for _, head, _ in logs})
+def _logs(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, int]:
+    """The history of one group's peers, and the worst exit code of peers that cannot be read."""
+    found, worst = read_each(lambda place: (place, heading_of(place)), directories)
+    heads = [(place, head) for place, head in found if gid in (None, head.gid)]
+    for head in (head for _, head in heads if head.store == "kvsrv"):
+        warn(has_no_log(head.directory, bytes.fromhex(head.cluster)))
+    heads = [(place, head) for place, head in heads if head.store != "kvsrv"]
+    one_cluster([head for _, head in heads], UNREACHABLE)
+    groups = sorted({head.gid for _, head in heads})
     if len(groups) > 1:
         fail(f"these are peers of the groups {', '.join(map(str, groups))}: choose one with --group", USAGE)
+    logs, code = read_each(lambda place: read_trace(place, compared="log"), (at for at, _ in heads))
     if len(logs) < 2:
-        if worst:
-            sys.exit(worst)
+        if worst or code:
+            sys.exit(max(worst, code))
         fail(f"diff needs at least two peers{'' if gid is None else f' of group {gid}'}, not {len(logs)}", USAGE)
-    names = [head.name for _, head, _ in logs]
-    return [
-        LogCopy(head.name if names.count(head.name) == 1 else head.directory, place, head, _rows(answer))
-        for place, head, answer in logs
-    ], worst
-
-
-def _rows(answer: Iterator[Row]) -> Iterator[SketchRow]:
-    for batch in answer:
-        yield from batch["rows"]
+    names = [log.name for log in logs]
+    named = {log.name if names.count(log.name) == 1 else log.head.directory: log for log in logs}
+    return GroupHistory.traced(groups[0], named, compared=True), max(worst, code)
 
 
 def _indexes(first: int, last: int) -> str:
@@ -145,12 +127,14 @@ def _merged_line(found: Row) -> str:
     return f"{'merged ' + _indexes(found['first'], found['last']):>20}  {term} {text}"
 
 
-def _summary(done: DiffSummary, copies: Sequence[LogCopy]) -> Iterator[str]:
+def _summary(done: DiffSummary, history: GroupHistory) -> Iterator[str]:
     most = max(done.lasts.values())
-    for copy in copies:
-        behind = most - done.lasts[copy.label]
-        lag = f", {behind} behind the longest" if behind else ""
-        yield f"{copy.label}: compacted up to {copy.base}, committed {copy.durable}, last {done.lasts[copy.label]}{lag}"
+    for name, log in history.traces.items():
+        lag = f", {most - done.lasts[name]} behind the longest" * (most > done.lasts[name])
+        first = log.runs[0]["first"] if log.runs else log.base + 1
+        first = first if is_address(log.place) else log.first
+        since = f"; not compared before {first}" * (first > 1)
+        yield f"{name}: compacted up to {log.base}, committed {log.durable}, last {done.lasts[name]}{lag}{since}"
     for one, other in done.copies:
         yield f"COPIES: {one} and {other} are copies of one disk: one of them replaces another peer's"
     if done.not_compared:
@@ -167,14 +151,15 @@ def _summary(done: DiffSummary, copies: Sequence[LogCopy]) -> Iterator[str]:
 # --- config-history --------------------------------------------------------------------------------------------------
 
 
-def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], int]:
-    """As `read_traces`. Ends the program if no peer can be read."""
+def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], dict[int, GroupHistory], int]:
+    """As `read_traces`, with the history of each group. Ends the program if no peer can be read."""
     traces, worst = read_traces(directories)
     if not traces:
         sys.exit(worst)
-    for gap in (gap for group in groups_of(traces) for gap in gaps_of(group)):
+    groups = groups_of(traces)
+    for gap in (gap for group in groups.values() for gap in group.gaps(damaged=False)):
         warn(f"may be incomplete: {gap}")
-    return traces, worst
+    return traces, groups, worst
 
 
 @click.command(name="config-history")
@@ -192,10 +177,10 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
     finished cancelled (why, or "") cancelled_ms stayed moves_known repair note
     moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
     """
-    traces, worst = _traces(directories)
-    if all(trace.gid for trace in traces):
+    _, groups, worst = _traces(directories)
+    if 0 not in groups:
         fail("none of these peers is a controller: only group 0 has the configurations", USAGE)
-    for config in configurations(traces):
+    for config in configurations(groups):
         if as_json:
             put_out(asdict(config))
         else:
@@ -277,7 +262,7 @@ def timeline(directories: list[Path], html_file: Path | None, redact_values: boo
     """
     if redact_values and html_file is None:
         raise click.UsageError("--redact-values needs --html")
-    traces, worst = _traces(peer_places(directories, reads_old=True))
+    traces, _, worst = _traces(peer_places(directories, reads_old=True))
     found = events(traces)
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
@@ -288,7 +273,7 @@ def timeline(directories: list[Path], html_file: Path | None, redact_values: boo
             write_page(html_file, verdict_page(verdict, traces, found, progress, redact=redact_values).html())
         click.echo(safe(f"{html_file}: {len(traces)} peers, {len(found)} events. {headline(verdict)}"), err=as_json)
     if as_json or html_file is None:
-        if old := old_traces(scope_of(directories).aside, traces):
+        if old := old_traces(read_each(read_trace, scope_of(directories).aside)[0], traces):
             found = events(traces, old)
         if sys.stdout.isatty() and not as_json:
             click.echo("\n".join(timeline_lines(found, shutil.get_terminal_size().columns)))
@@ -316,11 +301,11 @@ def causality(directories: Sequence[Path], as_json: bool) -> None:
     """
     from shardkv.tools.inspect.show.shiviz import graph, ordered, shiviz
 
-    traces, worst = _traces(directories)
+    _, groups, worst = _traces(directories)
     if as_json:
-        for event in ordered(graph(traces)):
+        for event in ordered(graph(groups.values())):
             put_out({"host": event.host, "clock": event.clock, "event": event.text})
     else:
-        for line in shiviz(traces):
+        for line in shiviz(groups.values()):
             click.echo(line)
     sys.exit(worst)

@@ -49,7 +49,9 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     with progress_bar("checking") as progress:
         found = judge(directories, progress)
     if as_json:
-        put_out({**asdict(found), "suspects": found.suspects})
+        put_out({key: value for key, value in asdict(found).items() if key != "gaps"} | {"suspects": found.suspects})
+        for gap in found.gaps:
+            click.echo(gap, err=True)
     elif all(peer.gid is None for peer in found.peers) and [one.severity for one in found.findings] == ["unchecked"]:
         click.echo(safe(f"Nothing could be checked: {title(found.findings[0], found)}"))
     else:

@@ -13,10 +13,10 @@ from functools import cached_property
 from pathlib import Path
 
 from shardkv.places import peer_directories, split_name
-from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in, kept_by
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines
+from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines, maybe
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
+from shardkv.tools.inspect.commitment import Committed
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
@@ -30,18 +30,18 @@ def heading_of(place: Path) -> PeerSummary:
 def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
     """The names of the tokens in the histories of those that are of this cluster and can be read, by id in hex."""
     names: dict[str, str] = {}
-    for path in controllers:
-        with suppress(Unreadable):
-            (found,) = ask("tokens", path)
-            names |= found["names"] if found["cluster"] == cluster else {}
+    for found in (maybe("tokens", path) for path in controllers):
+        names |= found["names"] if found.get("cluster") == cluster else {}
     return names
 
 
 @dataclass(frozen=True)
 class AtHand:
-    """A peer and those beside it. Each question is asked once. What cannot be read adds nothing."""
+    """A peer and those beside it. Each question is asked once. What cannot be read adds nothing. The caller may have
+    the history of its `group`."""
 
     place: Path
+    group: GroupHistory | None = None
 
     @cached_property
     def head(self) -> PeerSummary | None:
@@ -65,12 +65,11 @@ class AtHand:
         if self.head.shard_count is not None:
             return self.head.shard_count
         for path, gid in sorted(self._others.items(), key=lambda other: other[1] == 0):
-            with suppress(Unreadable):
-                (other,) = ask("heading" if gid else "info", path)
-                config = (other.get("config_committed") or {}).get("json")
-                count = len(json.loads(config)["Shards"]) if config else other.get("shard_count")
-                if count and other["cluster"] == self.head.cluster:
-                    return int(count)
+            other = maybe("heading" if gid else "info", path)
+            config = (other.get("config_committed") or {}).get("json")
+            count = len(json.loads(config)["Shards"]) if config else other.get("shard_count")
+            if count and other["cluster"] == self.head.cluster:
+                return int(count)
         return None
 
     @cached_property
@@ -80,12 +79,11 @@ class AtHand:
         return token_names_of(controllers, self.head.cluster) if self.head else {}
 
     @cached_property
-    def _proof(self) -> tuple[Commitment, list[LogShape]]:
+    def _history(self) -> GroupHistory:
         if self.head is None:
-            return Commitment([]), []
-        places = {"": self.place} | {path.name: path for path, gid in self._others.items() if gid == self.head.gid}
-        history = GroupHistory(self.head.cluster, self.head.gid, places)
-        return history.commitment(), list(history.commitment("").logs)
+            return GroupHistory("", 0, {})
+        places = [self.place, *(path for path, gid in self._others.items() if gid == self.head.gid)]
+        return self.group or GroupHistory(self.head.cluster, self.head.gid, {str(path): path for path in places})
 
     @property
     def stored_commit(self) -> int:
@@ -97,19 +95,19 @@ class AtHand:
         """The last index of the peer's log that is certainly committed."""
         if self.head is None or self.stored_commit >= self.head.last.index:
             return self.stored_commit
-        together, own = self._proof
-        return max([self.stored_commit, *map(together.through, own)])
+        own = self._history.shape_at(self.place)
+        return max(self.stored_commit, self._history.commitment().through(own) if own else 0)
 
     @property
     def rest_is_lost(self) -> bool:
         """Whether the entries after `committed` can never be committed: the group has gone on with others."""
-        together, own = self._proof
-        following = [log.position(self.committed + 1) for log in own]
-        return any(at is not None and together.of(at) == "no" for at in following)
+        own = self._history.shape_at(self.place)
+        at = own.position(self.committed + 1) if own else None
+        return at is not None and self._history.commitment().of(at) == "no"
 
     def fate(self, term: int, index: int) -> Committed:
         """Whether an entry of the peer's log is committed."""
-        return "yes" if index <= self.stored_commit else self._proof[0].of((term, index))
+        return "yes" if index <= self.stored_commit else self._history.commitment().of((term, index))
 
     def options(self, shards: int | None, *, through_log: bool = False) -> Row:
         """The options `shards` and `committed` for a question. `shards` is what the user has given. Only what the peer does
@@ -126,9 +124,9 @@ class AtHand:
         if not first:
             gone = self.head.first.index - 1 if self.head.first else base
             return {}, [f"entries up to {gone} are compacted: --from 1 also reads the recent past"] * bool(gone)
-        kept = kept_by(self.place, base)
-        spans = [(0, first - 1), (kept.first, base)]
-        return {"kept": kept.first <= base}, gaps_in(self.head.gid, spans, base, {self.head.name: kept.problem})
+        kept = maybe("kept", self.place)  # a running peer before 0.7.0 has kept nothing
+        low, problems = kept["first"] if kept.get("last") else base + 1, {self.head.name: kept.get("problem", "")}
+        return {"kept": low <= base}, gaps_in(self.head.gid, [(0, first - 1), (low, base)], base, problems)
 
 
 def unknown_author(by: str | None, names: Mapping[str, str]) -> Iterator[str]:

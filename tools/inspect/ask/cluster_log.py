@@ -22,7 +22,7 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of,
 from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.group_history import KEPT, GroupHistory, Run, renewals_after
 from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, read_each
-from shardkv.tools.inspect.ask.traces import one_cluster
+from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, has_no_log
 
@@ -91,15 +91,22 @@ class ClusterLog:
             if head.store == "kvsrv":
                 self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
         logs = {self._labels[place]: place for place in heads}
-        history = GroupHistory(next(iter(heads.values())).cluster, gid, logs)
-        runs, problems, kept = history.runs, history.problems, history.kept
+        traces: dict[str, PeerTrace] = {}
+        problems: dict[Path, Unreadable] = {}
+        for name, place in logs.items():
+            try:
+                traces[name] = read_trace(place, compared="log")
+                if gaps := traces[name].gaps:
+                    problems[place] = Unreadable(place, gaps[0]["text"])
+            except Unreadable as error:
+                problems[place] = error
+        history = GroupHistory.traced(gid, traces, compared=True)
+        runs = history.runs
         self.histories[gid] = history
         self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
         self.limits += history.gaps()
         # The peer that reaches back furthest knows the most outcomes.
-        rank = {
-            name: (bool(heads[at].without_state), kept[name].first, -heads[at].last.index) for name, at in logs.items()
-        }
+        rank = {name: (bool(one.head.without_state), one.first, -one.head.last.index) for name, one in traces.items()}
         options = wanted | ({} if gid else {"shards": None})
         found: list[Iterable[tuple[Row, Run]]] = []
         newest: list[int] = []
@@ -111,9 +118,9 @@ class ClusterLog:
                 newest += (row["index"] for row, _ in found[-1] for _ in range(_weight(row)))
         for row, run in merge(*found, key=lambda one: (one[0]["index"], one[1].names)):
             yield row | {"gid": gid, "peers": run.names, **history.fate(run, row["index"])}
-        for error in problems.values():
-            self._report(error.message)
-            self.worst = max(self.worst, error.exit_code)
+        for problem in problems.values():
+            self._report(problem.message)
+            self.worst = max(self.worst, problem.exit_code)
 
     def _read(
         self, place: Path, runs: Sequence[Run], form: str, wanted: Row, problems: dict[Path, Unreadable]

@@ -4,27 +4,31 @@ committed, where they fork, and which are missing."""
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache, cached_property
-from heapq import merge
-from itertools import combinations, groupby, pairwise, product
+from itertools import combinations, groupby, pairwise, product, zip_longest
 from operator import attrgetter, itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines
-from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.answers import Elected, Logged, Members
+from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, maybe
+from shardkv.tools.inspect.ask.traces import PeerTrace, read_trace
+from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
+from shardkv.tools.inspect.digests import Digests
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
 if TYPE_CHECKING:
-    from shardkv.tools.inspect.digests import Digests
-    from shardkv.tools.inspect.facts import Disk, Facts
+    from shardkv.tools.inspect.facts import Disk
 
+T = TypeVar("T")
 BEFORE, AFTER = 2, 20
 """How many entries before a fork are read, and from it on."""
+LAST_ONES = 64
+"""So many entries nearly always include a command, whose time makes it unique to one history."""
 KEPT = 0
 """In place of the term of a `Run` that only the kept past has. Its entries were applied, so they are committed."""
 
@@ -46,26 +50,13 @@ class Fork(NamedTuple):
     sides: tuple[Side, ...]
 
 
-@dataclass
-class Run:
+class Run(NamedTuple):
     """Consecutive entries of one term that just these logs have."""
 
     first: int
     last: int
     term: int
     names: tuple[str, ...]
-
-
-class Kept(NamedTuple):
-    """The compacted entries that a peer still has, and why it may lack earlier ones."""
-
-    first: int
-    last: int
-    problem: str = ""
-
-
-Parting = tuple[int, list[tuple[int, tuple[str, ...]]]]
-"""The index of a fork, and the term and the logs of each side."""
 
 
 def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
@@ -77,21 +68,19 @@ def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
 
 
 class GroupHistory:
-    """That of group `gid` of a cluster (its id in hex), from the `places` by name. Each question is asked once, when it is
-    needed; the caller may have the `shapes` already. What cannot be read is left out, and `problems` has the first reason
-    of each place."""
+    """That of group `gid`, from the `places` by name. Without their `shapes` it asks for those of this `cluster` (in hex)
+    when they are needed. What cannot be read is left out."""
 
     def __init__(
         self, cluster: str, gid: int, places: Mapping[str, Path], shapes: dict[str, LogShape] | None = None
     ) -> None:
         self._cluster, self.gid, self.places, self._shapes = cluster, gid, places, shapes
         self._proofs: dict[tuple[str, ...], Commitment] = {}
-        self._bases: dict[str, int] = {}
-        self.problems: dict[Path, Unreadable] = {}
-        self._facts: dict[str, Facts] = {}
+        self._kept: dict[str, tuple[int, int]] | None = None
+        self.traces: dict[str, PeerTrace] = {}
         self.read: dict[str, tuple[int, Digests]] = {}
-        """Of the peers that the caller has read: the last committed index, and the digests that it has got."""
-        self._last_command = cache(lambda name, index: _answer("last_command", places[name], index=index).get("digest"))
+        """Of the peers whose entries were read: the last committed index, and the digests."""
+        self._sums = cache(lambda name, edges: maybe("sums", places[name], edges=edges).get("sums", ()))
 
     @classmethod
     def of(cls, gid: int, disks: Sequence[Disk]) -> GroupHistory:
@@ -100,9 +89,35 @@ class GroupHistory:
         for disk in disks:
             commit = 0 if disk.problems else disk.digests.last
             if disk.facts and (shape := disk.facts.shape):
-                found._facts[disk.label], found.shapes[disk.label], commit = disk.facts, shape, shape.commit
+                found.shapes[disk.label], commit = shape, shape.commit
             found.read[disk.label] = commit, disk.digests
+        found._kept = {disk.label: disk.facts.kept for disk in disks if disk.facts and disk.facts.kept}
         return found
+
+    @classmethod
+    def traced(cls, gid: int, traces: Mapping[str, PeerTrace], *, compared: bool = False) -> GroupHistory:
+        """From traces, by name. If they were read to be `compared`, it finds forks."""
+        shapes = {name: one.head.shape for name, one in traces.items() if one.head.shape}
+        found = cls("", gid, {name: one.place for name, one in traces.items()}, shapes)
+        found.traces = dict(traces)
+        if compared:
+            found._compare_pasts({name: (one.first, one.base) for name, one in traces.items()})
+        return found
+
+    def _compare_pasts(self, kept: Mapping[str, tuple[int, int]]) -> None:
+        """These peers have compacted entries (first, last). They are many, so they are decoded only if checksums differ."""
+        local = [name for name in kept if not is_address(self.places[name])]
+        top = max((last for _, last in kept.values()), default=0)
+        ends = (min(log.commit, top) + 1 for log in self.shapes.values())
+        edges = sorted({*(first for first, _ in kept.values() if first <= top), *ends})
+        for name in local if local[1:] and edges[1:] and self._differ(local, edges) else ():
+            with suppress(Unreadable):
+                self.traces[name] = trace = read_trace(self.places[name], compared="all")
+                self.read[name] = self.read.get(name, (trace.durable,))[0], trace.digests
+
+    def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
+        sums = zip_longest(*(self._sums(name, tuple(edges)) for name in names))
+        return any(len({*some} - {None}) > 1 for some in sums)
 
     @property
     def shapes(self) -> dict[str, LogShape]:
@@ -110,10 +125,14 @@ class GroupHistory:
         if self._shapes is None:
             self._shapes = {}
             for name, place in self.places.items():
-                found = _answer("shape", place)
+                found = maybe("shape", place)
                 if found.get("shape") and (found["cluster"], found["gid"]) == (self._cluster, self.gid):
                     self._shapes[name] = LogShape.from_row(found["shape"])
         return self._shapes
+
+    def shape_at(self, place: Path) -> LogShape | None:
+        """That of one of its places."""
+        return next((log for name, log in self.shapes.items() if self.places[name] == place), None)
 
     def commitment(self, *names: str) -> Commitment:
         """What these logs prove together, by default all."""
@@ -122,102 +141,107 @@ class GroupHistory:
         return self._proofs[names]
 
     def diverged(self) -> Iterator[tuple[str, str]]:
-        """Pairs of disks with different committed entries. Terms alone do not show that: copies of a group that ran apart
+        """Pairs of disks whose last committed entries differ. Terms alone do not show that: copies of a group that ran apart
         count the same terms."""
-        return filter(self._end_apart, combinations(self.shapes, 2))
-
-    def _end_apart(self, pair: tuple[str, str]) -> bool:
-        index = min(self.commitment().through(self.shapes[name]) for name in pair)
-        positions = {self.shapes[name].position(index) for name in pair}
-        return len(positions - {None}) > 1 or len({self._last_command(name, index) for name in pair} - {None}) > 1
+        for pair in combinations(self.shapes, 2):
+            index = min(self.commitment().through(self.shapes[name]) for name in pair)
+            positions = {self.shapes[name].position(index) for name in pair}
+            if len(positions - {None}) > 1 or self._differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2)):
+                yield pair
 
     @cached_property
     def conflicts(self) -> list[tuple[int, str, str]]:
-        """(index, peer, peer) in order: where two that were `read` first differ in committed entries, or within a term."""
+        """(index, peer, peer) in order: where two first differ in committed entries, or within a term."""
+        if self._kept is None:  # nobody has read the logs either
+            self._kept = {
+                name: (maybe("kept", self.places[name]).get("first", 1), log.commit)
+                for name, log in self.shapes.items()
+            }
+        self._compare_pasts(self._kept)
         return sorted((index, *pair) for pair in combinations(self.read, 2) if (index := self._conflict(pair)))
 
     def _conflict(self, pair: tuple[str, str]) -> int:
         (last, ours), (commit, theirs) = (self.read[name] for name in pair)
         last = min(last, commit)
-        if not self._facts.keys() >= set(pair):
-            return ours.compare(theirs, last)[1]
-        (a, b), shape = (self._facts[name] for name in pair), self.shapes[pair[0]]
-        if not (a.running and ours.has_past) and not (
-            b.running and theirs.has_past
-        ):  # else its tail may be a newer one
-            last = max(last, shape.common(self.shapes[pair[1]]))
-        equal, index = ours.compare(theirs, last)
-        unread = [name for name in pair if not self.read[name][1].has_past]
-        if not (unread and (a.base or b.base)) or any(is_address(self.places[name]) for name in pair):
-            return index
-        # Kept pasts are long. Equal states vouch for them, or else an equal command: its time makes it unique.
-        if a.applied == b.applied and a.state_hash and b.state_hash:
-            suspect = a.state_hash != b.state_hash
-        else:
-            suspect = not any(first < equal <= end for _, first, end in shape.runs()) and self._end_apart(pair)
-        if not index and not suspect:
-            return 0
-        for name in unread:
-            commit, digests = self.read[name]
-            for at, _, digest, _ in (row for row in self._sketch(name, True) if row[0] <= commit):
-                digests.add(at, digest)
-            digests.has_past = True
+        logs = [(self.shapes[name], self.read[name][1]) for name in pair if name in self.shapes]
+        if len(logs) == 2 and not any(log.running and digests.read_later for log, digests in logs):
+            last = max(last, logs[0][0].common(logs[1][0]))
         return ours.compare(theirs, last)[1]
 
-    @cached_property
-    def _joined(self) -> tuple[list[Run], list[Parting]]:
-        """Kept pasts are long, so they are compared entry by entry only if they may hide a fork."""
-        runs, partings = _compared(merge(*(self._sketch(name, False) for name in self.places)))
-        overlap = any(len(run.names) == len(self._bases) and run.first < run.last for run in runs)
-        if self._compacted and (partings or not overlap) and any(self.diverged()):
-            return _compared(merge(*(self._sketch(name, not is_address(at)) for name, at in self.places.items())))
-        return runs, partings
+    @staticmethod
+    def join(items: Iterable[T], key: Callable[[T], tuple[Any, ...]], rank: Callable[[T], int]) -> list[T]:
+        """What several peers say of their entries, each thing once: the first with the highest `rank`. All but the last
+        part of a `key` give the order, and begin with the index."""
+        found: dict[tuple[Any, ...], T] = {}
+        for item in items:
+            if rank(found.setdefault(at := key(item), item)) < rank(item):
+                found[at] = item
+        return [found[at] for at in sorted(found, key=lambda at: at[:-1])]
 
-    def _sketch(self, name: str, kept: bool) -> Iterator[tuple[int, int, str, str]]:
-        place = self.places[name]
-        try:
-            for batch in ask("sketch", place, kept=kept):
-                self._bases |= {name: batch["base"][1]} if "base" in batch else {}
-                for row in batch.get("rows", ()):
-                    if row[3] == "gap":
-                        self.problems.setdefault(place, Unreadable(place, row[2]))
-                    else:
-                        yield row[0], row[1], row[2], name
-        except Unreadable as error:
-            self.problems.setdefault(place, error)
+    @cached_property
+    def told(self) -> list[tuple[Logged, Committed]]:
+        """What the entries say, and whether they are committed. Not each log knows what is new in a membership."""
+        said = [
+            ((one.index, one.term, repr(one)), one, one.index <= trace.durable)
+            for trace in self.traces.values()
+            for one in trace.told
+        ]
+        sure = {key for key, _, is_stored in said if is_stored}
+        found = self.join(said, itemgetter(0), lambda one: isinstance(one[1], Members) and bool(one[1].change))
+        return [(one, "yes" if key in sure else self.commitment().of((one.term, one.index))) for key, one, _ in found]
 
     @property
-    def _compacted(self) -> int:
-        return max(self._bases.values(), default=0)
+    def leaders(self) -> dict[int, int]:
+        """The leader of each term whose first entry is at hand."""
+        return {told.term: told.leader for told, _ in self.told if isinstance(told, Elected)}
 
-    @cached_property
-    def kept(self) -> dict[str, Kept]:
-        """What each peer has kept of its compacted entries."""
-        _ = self._joined
-        return {name: kept_by(place, self._bases.get(name, 0)) for name, place in self.places.items()}
+    def table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[Run]]]:
+        """All indexes in ranges (first, last, the different entries that were read there). Each of `cuts` begins one."""
+        traces, edges = self.traces, set(cuts)
+        runs = {name: [*one.kept, *one.runs] for name, one in traces.items()}
+        edges.update(edge for some in runs.values() for run in some for edge in (run["first"], run["last"] + 1))
+        edges.update(edge for one in traces.values() for edge in (one.first, one.base + 1))
+        for one, other in combinations(traces.values(), 2):
+            edges.update(first for first, _, _ in one.digests.stretches(other.digests))
+        for first, end in pairwise(sorted(edges)):
+            sides: dict[tuple[int, bytes], list[str]] = {}
+            for name, some in runs.items():
+                if (at := bisect_right(some, first, key=itemgetter("first"))) and first <= some[at - 1]["last"]:
+                    sides.setdefault((some[at - 1]["term"], traces[name].digests.read(first, first)), []).append(name)
+            yield first, end - 1, [Run(first, end - 1, term, tuple(names)) for (term, _), names in sides.items()]
 
     @cached_property
     def runs(self) -> list[Run]:
         """All entries that some peer has, in order of the indexes."""
-        found = list(self._joined[0])
-        edges = {edge for one in self.kept.values() for edge in (one.first, one.last + 1)}
-        for first, last in _holes([(run.first, run.last) for run in found], self._compacted):
-            for begin, end in pairwise([first, *sorted(edge for edge in edges if first < edge <= last), last + 1]):
-                if names := sorted(name for name, one in self.kept.items() if one.first <= begin <= one.last):
-                    found.append(Run(begin, end - 1, KEPT, tuple(names)))
-        return sorted(found, key=attrgetter("first"))
+        found: list[Run] = []
+        for first, last, sides in self.table():
+            kept = tuple(name for name, one in self.traces.items() if one.first <= first <= one.base)
+            found += sides or [Run(first, last, KEPT, kept)] * bool(kept)
+        return [run._replace(names=tuple(sorted(run.names))) for run in found]
 
-    def gaps(self) -> list[str]:
-        """The entries that no peer has, in words."""
-        spans = [(run.first, run.last) for run in self.runs]
-        return gaps_in(self.gid, spans, self._compacted, {name: one.problem for name, one in self.kept.items()})
+    @cached_property
+    def _partings(self) -> list[list[Run]]:
+        """The sides of each fork."""
+        found, apart = [], set[frozenset[str]]()
+        for sides in (list(some) for _, some in groupby(self.runs, key=attrgetter("first"))):
+            pairs = {frozenset(pair) for a, b in combinations(sides, 2) for pair in product(a.names, b.names)}
+            found += [sorted(sides, key=attrgetter("names"))] * (not pairs <= apart)
+            apart |= pairs
+        return found
+
+    def gaps(self, *, damaged: bool = True) -> list[str]:
+        """The entries that no peer has, in words: the compacted ones, and the `damaged` ones."""
+        compacted = max((one.base for one in self.traces.values()), default=0)
+        problems = {name: one.problem for name, one in self.traces.items()}
+        return gaps_in(
+            self.gid, [run[:2] for run in self.runs if damaged or run.first <= compacted], compacted, problems
+        )
 
     def forks(self, style: Row) -> Iterator[Fork]:
         """With the entries of each side. `style` has options of `listing.log`."""
-        for index, sides in self._joined[1] if len(self.places) > 1 else ():
-            yield Fork(
-                index, tuple(Side(names, term, _around(self.places[names[0]], index, style)) for term, names in sides)
-            )
+        for sides in self._partings:
+            found = (Side(names, term, _around(self.places[names[0]], at, style)) for at, _, term, names in sides)
+            yield Fork(sides[0].first, tuple(found))
 
     def fate(self, run: Run, index: int) -> Row:
         """{fate, forked}. A tail that was never committed is forked, but does not make the group's own log so."""
@@ -225,14 +249,14 @@ class GroupHistory:
             return {"fate": "yes", "forked": False}
         together, holders = self.commitment(), set(run.names)
         rivals = [
-            together.of((term, at))
-            for at, sides in self._joined[1]
-            if at <= index and any(holders.intersection(names) for _, names in sides)
-            for term, names in sides
-            if holders.isdisjoint(names)
+            together.of((side.term, side.first))
+            for sides in self._partings
+            if sides[0].first <= index and any(holders.intersection(side.names) for side in sides)
+            for side in sides
+            if holders.isdisjoint(side.names)
         ]
         fate = together.of((run.term, index))
-        if any(index <= self._bases[name] for name in holders):  # no log shows its term any more
+        if any(index <= self.traces[name].base for name in holders):  # no log shows its term any more
             return {"fate": "yes", "forked": any(rival != "no" for rival in rivals)}
         forked = any(fate == "no" or rival != "no" for rival in rivals)
         if forked and fate == "yes":  # the proof may be the other side's, if both have this term
@@ -240,54 +264,21 @@ class GroupHistory:
         return {"fate": fate, "forked": forked}
 
 
-def _answer(verb: str, place: Path, **options: int) -> Row:
-    """Empty if the place cannot be read, which is reported when its entries are."""
-    with suppress(Unreadable):
-        (found,) = ask(verb, place, **options)
-        return found
-    return {}
-
-
-def kept_by(place: Path, base: int) -> Kept:
-    """Of a peer that has compacted its log up to `base`. A running peer before 0.7.0 has kept nothing."""
-    found = _answer("kept", place) if base else {}
-    return Kept(found["first"] if found.get("last") else base + 1, base, found.get("problem", ""))
+def groups_of(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:
+    """The history of each group, in order of the groups."""
+    by_group = groupby(sorted(traces, key=attrgetter("gid")), key=attrgetter("gid"))
+    return {gid: GroupHistory.traced(gid, {one.name: one for one in some}) for gid, some in by_group}
 
 
 def gaps_in(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems: Mapping[str, str]) -> list[str]:
     """What a group lacks whose peers have these ranges of entries. `problems` are those of their kept pasts, by name."""
-    why = "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
-    return [
-        f"group {gid}: entries {first}..{last} " + (f"are compacted{why}" if last <= compacted else "cannot be read")
-        for first, last in _holes(spans, compacted)
-    ]
-
-
-def _holes(spans: Iterable[tuple[int, int]], compacted: int) -> Iterator[tuple[int, int]]:
-    done = 0
+    found, done, why = [], 0, "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
     for first, last in [*sorted(spans), (compacted + 1, compacted)]:
         if first > done + 1:
-            yield done + 1, first - 1
+            state = f"are compacted{why}" if first - 1 <= compacted else "cannot be read"
+            found.append(f"group {gid}: entries {done + 1}..{first - 1} {state}")
         done = max(done, last)
-
-
-def _compared(rows: Iterable[tuple[int, int, str, str]]) -> tuple[list[Run], list[Parting]]:
-    runs: list[Run] = []
-    partings: list[Parting] = []
-    latest: dict[tuple[int, tuple[str, ...]], Run] = {}
-    apart: set[frozenset[str]] = set()
-    for index, there in groupby(rows, key=itemgetter(0)):
-        sides = [(term, tuple(row[3] for row in same)) for (term, _), same in groupby(there, key=itemgetter(1, 2))]
-        pairs = {frozenset(pair) for (_, some), (_, others) in combinations(sides, 2) for pair in product(some, others)}
-        if not pairs <= apart:
-            apart |= pairs
-            partings.append((index, sorted(sides, key=itemgetter(1))))
-        for side in sides:
-            if side not in latest or latest[side].last != index - 1:
-                latest[side] = Run(index, index, *side)
-                runs.append(latest[side])
-            latest[side].last = index
-    return runs, partings
+    return found
 
 
 def _around(place: Path, index: int, style: Row) -> dict[int, str]:

@@ -6,9 +6,6 @@ from shardkv.tools.inspect.words import Row, safe
 
 NEWER_OPTIONS = {
     "log": ("outcomes", "shards", "prefix", "by", "authors", "names", "kept"),
-    "history": ("compared",),
-    "sketch": ("kept",),
-    "trace": ("known",),
 }
 """Old peers fail on these, so they are sent only if they are used."""
 

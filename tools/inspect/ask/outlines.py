@@ -11,7 +11,7 @@ from shardkv.tools.inspect.facts import Disk
 
 
 class MoveStep(NamedTuple):
-    """A command of the configuration change `num`: freeze, install, keep, revoke or deleteshard."""
+    """A command of the configuration change `num`: freeze, install, keep, revoke or delete."""
 
     kind: str
     shard: int
@@ -52,5 +52,5 @@ def outline_of(disk: Disk, shards: int | None) -> Outline | None:
     except Unreadable:
         return None
     disk.digests.add(found["first"], found["digests"])
-    disk.digests.has_past = True
+    disk.digests.read_later = True
     return typed(Outline, found)

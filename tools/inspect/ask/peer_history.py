@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.mass_writes import MassWrite
-from shardkv.tools.inspect.ask.reader import Unreadable, ask
-from shardkv.tools.inspect.digests import Digests
+from shardkv.tools.inspect.ask.reader import ask, maybe
 from shardkv.tools.inspect.phrases import token_words
 from shardkv.tools.inspect.words import Row, key_meant
 
@@ -45,25 +43,21 @@ class KeyHistory:
         return [self.head, *self.operations, end]
 
 
-def peer_history(peer: AtHand, question: Question, label: str = "", digests: Digests | None = None) -> KeyHistory:
-    """`label` takes the place of the peer's name, if that does not tell it from a copy. It adds to `digests`."""
+def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistory:
+    """`label` takes the place of the peer's name, if that does not tell it from a copy."""
     options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.options(question.shards)}
     export = None if question.export is None else str(question.export)
-    head, *rows, end = ask("history", peer.place, export=export, compared=digests is not None, **options)
-    if digests is not None:
-        for part in end["digests"]:
-            digests.add(*part)
+    head, *rows, end = ask("history", peer.place, export=export, **options)
     head["peer"] = label or head["peer"]
     for row in rows:
         fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
         row |= {"peer": head["peer"], "committed": fate == "yes", "fate": fate}
         if (token := row.get("token")) and row["by"] == token_words(token) and token in peer.token_names:
             row["by"] = token_words(token, peer.token_names[token])
-    now = None
     if not question.in_hex and key_meant(question.key) != question.key:
         options["exact"] = True
-    with suppress(Unreadable):  # its reason is among the limits
-        (now,) = ask("get", peer.place, through_log=True, **options | peer.options(question.shards, through_log=True))
+    options |= peer.options(question.shards, through_log=True)
+    now = maybe("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
     unknown = end.get("unknown", head["first"] - 1)  # a peer before 0.7.0 does not tell
     return KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)

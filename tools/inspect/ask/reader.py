@@ -106,6 +106,14 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
         raise Unreadable(places[0], cut_off)
 
 
+def maybe(verb: str, place: Path, **options: Any) -> Row:
+    """An answer of one object. Empty if the place cannot be read, which is reported when its entries are."""
+    with suppress(Unreadable):
+        (found,) = ask(verb, place, **options)
+        return found
+    return {}
+
+
 def _starts(place: str | Path) -> list[object]:
     """A value that is different after each start of the peer in this directory."""
     return [owner_mark(Path(place, kind)) for kind in ("log", "state")]
@@ -119,16 +127,18 @@ def _pipe() -> tuple[TextIO, int]:
     return os.fdopen(source, encoding="utf-8"), target
 
 
-def read_each(read: Callable[[Path], T], places: Iterable[Path]) -> tuple[list[T], int]:
-    """What `read` returns for each place. A place that cannot be read is reported on standard error and left out. The
-    second result is the worst exit code of those, 0 if there are none."""
+def read_each(
+    read: Callable[[Path], T], places: Iterable[Path], report: Callable[[Unreadable], None] | None = None
+) -> tuple[list[T], int]:
+    """What `read` returns for each place. A place that cannot be read is left out, and goes to `report` or to
+    standard error. The second result is the worst exit code of those, 0 if there are none."""
     found: list[T] = []
     worst = 0
     for place in places:
         try:
             found.append(read(place))
         except Unreadable as error:
-            warn(error.message)
+            report(error) if report else warn(error.message)
             worst = max(worst, error.exit_code)
     return found, worst
 

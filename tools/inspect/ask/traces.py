@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import groupby
 from pathlib import Path
 
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
-from shardkv.tools.inspect.answers import (
-    ConfigRecord,
-    Logged,
-    logged,
-    typed,
-)
-from shardkv.tools.inspect.ask.group_history import gaps_in
+from shardkv.tools.inspect.answers import ConfigRecord, Logged, Members, logged, typed
 from shardkv.tools.inspect.ask.last_words import Death, last_words
-from shardkv.tools.inspect.ask.reader import ask, is_address, read_each
+from shardkv.tools.inspect.ask.reader import ask, is_address, maybe, read_each
+from shardkv.tools.inspect.digests import Digests
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, safe
 
@@ -24,7 +19,7 @@ from shardkv.tools.inspect.words import Row, safe
 @dataclass
 class PeerTrace:
     """What one peer knows about the past: its summary, and the objects of its trace by type. `told` are those
-    of log entries."""
+    of log entries. It has the compacted entries from index `first` on, and `problem` says why not more."""
 
     head: PeerSummary
     journal: list[Row] = field(default_factory=list)
@@ -34,9 +29,11 @@ class PeerTrace:
     current: list[Row] = field(default_factory=list)
     gaps: list[Row] = field(default_factory=list)
     deaths: Sequence[Death] = ()
-    place: Path | None = None
+    place: Path = Path()
     kept: list[Row] = field(default_factory=list)
-    past: list[Row] = field(default_factory=list)
+    first: int = 1
+    problem: str = ""
+    digests: Digests = field(default_factory=Digests)
 
     @property
     def name(self) -> str:
@@ -49,9 +46,9 @@ class PeerTrace:
         return self.head.gid
 
     @property
-    def spans(self) -> list[tuple[int, int]]:
-        """The ranges of the entries that were read."""
-        return [(run["first"], run["last"]) for run in (*self.kept, *self.runs)]
+    def base(self) -> int:
+        """The last index that it has compacted."""
+        return self.head.base.index
 
     @property
     def durable(self) -> int:
@@ -59,24 +56,63 @@ class PeerTrace:
         return self.head.durable
 
 
-def read_trace(place: Path, others: Iterable[PeerTrace] = ()) -> PeerTrace:
-    """To save time, it leaves out compacted entries that one of the `others` has. Raises `Unreadable`."""
-    whole = (one for one in others if one.spans and all(a[1] + 1 == b[0] for a, b in pairwise(one.spans)))
-    known = [(one.gid, one.spans[0][0], min(one.spans[-1][1], one.durable)) for one in whole]
-    answers = ask("trace", place, known=[] if is_address(place) else known)
-    trace = PeerTrace(PeerSummary.from_row(next(answers)), place=place)
-    kinds = {"journal": trace.journal, "run": trace.runs, "current": trace.current, "gap": trace.gaps}
-    kinds |= {"kept": trace.kept, "past": trace.past}
-    words = last_words(place)
+def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = "") -> PeerTrace:
+    """To save time, it leaves out compacted entries that one of the `others` has. If it is `compared`, it has only the
+    entries, with their digests: those of the "log", or "all". Raises `Unreadable`."""
+    known = [(one.gid, one.first, one.durable) for one in others if not one.gaps and (one.kept or one.first == 1)]
+    if is_address(place):
+        answers = _sketch(place) if compared else ask("trace", place)
+    else:
+        answers = ask("trace", place, known=known, compared=compared)
+    trace = PeerTrace(head := PeerSummary.from_row(next(answers)), place=place)
+    trace.first, trace.digests.read_later = (head.first or head.base).index + (head.first is None), True
+    kinds = {
+        "journal": trace.journal,
+        "run": trace.runs,
+        "current": trace.current,
+        "gap": trace.gaps,
+        "kept": trace.kept,
+    }
+    words = None if compared else last_words(place)
     trace.deaths = words.deaths if words and place.name == trace.name else ()
     for answer in answers:
+        if digests := answer.pop("digests", ""):
+            trace.digests.add(answer["first"], digests)
         if answer["type"] == "stored":
             trace.stored.append(typed(ConfigRecord, answer))
+        elif answer["type"] == "past":
+            trace.first, trace.problem = (
+                answer["first"] if answer.get("last") else trace.first,
+                answer.get("problem", ""),
+            )
         elif found := logged(answer):
             trace.told.append(found)
         else:
             kinds.get(answer["type"], []).append(answer)
     return trace
+
+
+def _sketch(place: Path) -> Iterator[Row]:
+    """A running peer tells its digests in the form that all releases know. Here they get that of a trace."""
+    answers = ask("sketch", place)
+    yield next(answers) | ({"shape": shape} if (shape := maybe("shape", place).get("shape")) else {})
+    for batch in answers:
+        for _, some in groupby(
+            enumerate(batch["rows"]), lambda one: (one[1][0] - one[0], one[1][1], one[1][3] == "gap")
+        ):
+            (first, term, text, kind, _), *_ = rows = [row for _, row in some]
+            run = {"type": "run", "first": first, "last": rows[-1][0], "term": term}
+            gap = {"type": "gap", "index": first, "last": term, "text": text}
+            yield gap if kind == "gap" else run | {"digests": "".join(row[2] for row in rows)}
+            yield from (Members(row[4], [], index=row[0], term=term).as_row() for row in rows if row[4] is not None)
+    yield {"type": "past", **maybe("kept", place)}
+
+
+def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
+    """Those of the places that can be read. The caller reports the others itself."""
+    found: list[PeerTrace] = []
+    read_each(lambda place: found.append(read_trace(place, found)), places, lambda error: None)
+    return found
 
 
 def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
@@ -97,18 +133,6 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     return [seen[key] for key in sorted(seen)], worst
 
 
-def gaps_of(group: Sequence[PeerTrace]) -> list[str]:
-    """The compacted entries that no peer of a group has, in words. Damaged ones are in `PeerTrace.gaps`."""
-    compacted = max(one.head.base.index for one in group)
-    spans = (span for one in group for span in one.spans if span[0] <= compacted)
-    return gaps_in(group[0].gid, spans, compacted, {one.name: row["text"] for one in group for row in one.past})
-
-
-def groups_of(traces: Sequence[PeerTrace]) -> list[list[PeerTrace]]:
-    """The peers of each group, in order of the groups."""
-    return [[trace for trace in traces if trace.gid == gid] for gid in sorted({trace.gid for trace in traces})]
-
-
 def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
     """Raises `Failure` with this exit code if the peers are not of one cluster."""
     other = next((head for head in heads if head.cluster != heads[0].cluster), None)
@@ -117,12 +141,10 @@ def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
         fail(f"{a}, {b}: give the peers of one cluster", code)
 
 
-def old_traces(places: Iterable[Path], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
-    """The traces of old disks of the same cluster, each named after its directory. One that cannot be used is reported on
-    standard error, but is no error."""
+def old_traces(old: Iterable[PeerTrace], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
+    """The traces of old disks of the same cluster, each named after its directory."""
     found, names = [], {trace.name for trace in traces}
-    for trace in read_each(read_trace, places)[0]:
-        assert trace.place is not None
+    for trace in old:
         if any(trace.head.cluster != other.head.cluster for other in traces):
             warn(f"{trace.place} is of another cluster: this answer is without it")
             continue

@@ -63,7 +63,7 @@ def _is_unbroken(copies: list[tuple[Outlined, Copy]], steps: set[tuple[int, Move
     owner, now = held[0]
     if now.state != "serving" or any(copy.num > now.num for _, copy in copies):
         return False
-    left = {(gid, step.num) for gid, step in steps if step.kind in ("freeze", "deleteshard")}
+    left = {(gid, step.num) for gid, step in steps if step.kind in ("freeze", "delete")}
     came = {(gid, step.num) for gid, step in steps if step.kind == "install"}
     came |= {(disk.gid, copy.brought_by) for disk, copy in whole}
     chain = sorted(came, key=lambda one: one[1])

@@ -435,14 +435,15 @@ def _different_entries(group: Group) -> Iterator[Finding]:
     if not group.history.conflicts:
         return
     index = group.history.conflicts[0][0]
+    there = {name: digests.read(index, index) for name, (_, digests) in group.history.read.items()}
     sure = [disk for disk in group.disks if group.history.read[disk.label][0] >= index]
-    committed = len({disk.digests.read(index, index) for disk in sure} - {b""}) > 1
+    committed = len({there[disk.label] for disk in sure} - {b""}) > 1
     versions: dict[bytes, list[Disk]] = {}
     for disk in sure if committed else group.disks:
-        if digest := disk.digests.read(index, index):
+        if digest := there[disk.label]:
             versions.setdefault(digest, []).append(disk)
     most, *others = sorted(versions.values(), key=len, reverse=True)
-    odd = [disk for there in others for disk in there]
+    odd = [disk for some in others for disk in some]
     theirs, ours = (" and ".join(str(disk.place) for disk in some) for some in (odd, most))
     text = f"{'committed entry' if committed else 'entry'} {index} at {theirs} differs from that at {ours}"
     proof = [] if committed else ["two of them have the same term, which has only one leader"]

@@ -68,7 +68,8 @@ class Verdict:
 
     `result` is `faulty` if a finding is a fault, `partial` if there is none but not everything was seen, and `fine` only
     if everything was seen and checked. `cluster` is the cluster's id in hex, and `configuration` the number of the one in
-    force, if they are known. The faults come first in `findings`, and the notes last.
+    force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which entries
+    could not be compared.
     """
 
     result: Result
@@ -76,6 +77,7 @@ class Verdict:
     configuration: int | None
     peers: tuple[SeenPeer, ...]
     findings: tuple[Finding, ...]
+    gaps: tuple[str, ...] = ()
 
     @property
     def suspects(self) -> tuple[str, ...]:

@@ -8,7 +8,6 @@ so clocks that differ do not mix them up.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from heapq import merge
 from itertools import pairwise
@@ -18,13 +17,12 @@ from pathlib import Path
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.gather import labels_of
-from shardkv.tools.inspect.ask.group_history import GroupHistory
+from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_writes_of
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
-from shardkv.tools.inspect.ask.reader import Unreadable
+from shardkv.tools.inspect.ask.reader import Unreadable, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
-from shardkv.tools.inspect.digests import Digests
+from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
 from shardkv.tools.inspect.judge.timeline import Configuration, configurations
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, key_meant
@@ -77,13 +75,8 @@ def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
 def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question: Question) -> KeyHistory:
     if question.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", UNREACHABLE)
-    heads: dict[Path, PeerSummary] = {}
     errors: list[Unreadable] = []
-    for place in places:
-        try:
-            heads[place] = heading_of(place)
-        except Unreadable as error:
-            errors.append(error)
+    heads = dict(read_each(lambda place: (place, heading_of(place)), places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
     gids = sorted({head.gid for head in heads.values()})
     groups: dict[int, KeyHistory] = {}
@@ -100,7 +93,7 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     _place_live_copies(operations)
     mass: list[MassWrite] = []
     if 0 not in groups:
-        known = _configurations([place for place, head in heads.items() if head.gid == 0])
+        known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
         limits += _groups_lacking(known, groups, owner.head["shard"])
         limits += _name_recoveries(known, operations, owner.head["shard"])
         newest = sorted(heads, key=lambda place: heads[place].last, reverse=True)
@@ -149,28 +142,23 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
     # A current peer has all that was stored when the command began, and all that another one has compacted since. Running
     # peers go on, so by what is stored now, the last one read would be the only current one.
     stored = 0
-    places = sorted(heads, key=lambda place: heads[place].last, reverse=True)
-    history = GroupHistory(heads[places[0]].cluster, heads[places[0]].gid, {})
-    for place, label in labels_of(places).items():
-        digests = Digests()
+    labels = labels_of(sorted(heads, key=lambda place: heads[place].last, reverse=True))
+    history = GroupHistory(
+        *next((head.cluster, head.gid) for head in heads.values()), {b: a for a, b in labels.items()}
+    )
+    for place, label in labels.items():
+        name = label if label != place.name and place.is_dir() else ""
         try:
-            answers.append(
-                peer_history(AtHand(place), question, label if label != place.name and place.is_dir() else "", digests)
-            )
+            answers.append(peer_history(AtHand(place, history), question, name))
         except Unreadable as error:
             errors.append(error)
             continue
-        history.read[answers[-1].head["peer"]] = answers[-1].head["commit"], digests
         stored = max(stored, heads[place].applied.index, answers[-1].head["first"] - 1)
         if not answers[0].operations and _latest(answers[0])["state"] == "absent":
             break
     if not answers:
         return None
-    rows: dict[tuple[int, ...], Row] = {}
-    for row in (row for answer in answers for row in answer.operations):
-        if _identity(row) not in rows or _certainty(row) > _certainty(rows[_identity(row)]):
-            rows[_identity(row)] = row
-    operations = [rows[at] for at in sorted(rows)]
+    operations = history.join((row for answer in answers for row in answer.operations), _identity, _certainty)
     whole = any(not answer.limits and answer.head["last"] >= stored for answer in answers)
     # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
     current = [one for one in answers if one.head["last"] >= stored] or answers
@@ -180,8 +168,8 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
     limits = [f"{one.head['peer']}: {limit}" for one in lacking for limit in one.limits]
     disputes = [
         f"{one} and {other} have committed different things at index {index}: see `shardkv inspect DIR`"
-        for index, one, other in history.conflicts
-        if operations and index <= operations[-1]["index"]
+        for index, one, other in (history.conflicts if operations else ())
+        if index <= operations[-1]["index"]
     ]
     best = max(answers, key=lambda answer: answer.now["at"][1] if answer.now else -1)
     damaged = bool(disputes) or any(answer.damaged for answer in answers)
@@ -192,7 +180,7 @@ def _identity(row: Row) -> tuple[int, ...]:
     """Also its place. An expiry shares its number with the operation that has found it, and comes first, except at an
     install."""
     within = {"install": 0, "expire": 1}.get(row["command"], 2)
-    return row["index"], row["term"], row["operation"], row["time_ms"], within
+    return row["index"], row["term"], row["operation"], row["time_ms"], within, 0
 
 
 def _certainty(row: Row) -> int:
@@ -205,14 +193,6 @@ def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
     for row in group.operations:
         num = max(num, row.get("num", 0))
         yield (num, _PHASES.get(row["command"], len(_PHASES)), row["time_ms"]), row
-
-
-def _configurations(controllers: Sequence[Path]) -> list[Configuration]:
-    traces: list[PeerTrace] = []
-    for place in controllers:
-        with suppress(Unreadable):
-            traces.append(read_trace(place, traces))
-    return configurations(traces) if traces else []
 
 
 def _name_recoveries(known: Sequence[Configuration], operations: Sequence[Row], shard: int) -> Iterator[str]:

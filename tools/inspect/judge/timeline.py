@@ -19,7 +19,7 @@ old configurations, with less exact times. The steps of a move come from the log
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate, pairwise
 from typing import Any
@@ -27,18 +27,10 @@ from typing import Any
 from shardkv.ctrler.refusals import cause_in
 from shardkv.places import peer_name
 from shardkv.raftlog.start_facts import FACTS
-from shardkv.tools.inspect.answers import (
-    ConfigRecord,
-    Elected,
-    Logged,
-    Members,
-    Move,
-    NewEpoch,
-    Repaired,
-    typed,
-)
-from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
-from shardkv.tools.inspect.commitment import Commitment, Committed
+from shardkv.tools.inspect.answers import ConfigRecord, Elected, Logged, Members, Move, NewEpoch, Repaired, typed
+from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
+from shardkv.tools.inspect.ask.traces import PeerTrace
+from shardkv.tools.inspect.commitment import Committed
 from shardkv.tools.inspect.starts import Start, starts_in
 from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
 
@@ -83,17 +75,19 @@ class Event:
 
 def events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[Event]:
     """All events, in order. Of `old` disks only the journals count: their logs may be of another history."""
+    groups = groups_of(traces)
     found = [event for trace in traces for event in journal_events(trace, traces)]
     for trace in traces:
         for death in trace.deaths:
             text = f"ends with an error: {death.why}" if death.ran else f"cannot start: {death.why}"
             if not (death.ran and place_crash(found, trace.name, death.time_ms, text)):
                 found.append(_event(trace, death.time_ms, "error", 0, text))
-    for group in groups_of(traces):
-        found += _in_log_order(group, _log(group, found))
-        found += _clocks(group)
-    if controller := next((trace for trace in traces if trace.gid == 0), None):
-        found += _changes(controller, traces, max((event.time_ms for event in found), default=0))
+    for group in groups.values():
+        peers = list(group.traces.values())
+        found += _in_log_order(peers, _log(group, found))
+        found += _clocks(peers)
+    if 0 in groups:
+        found += _changes(groups, max((event.time_ms for event in found), default=0))
     found += (event for trace in old for event in journal_events(trace))
     # A crash that is dated by an entry comes after that entry.
     return sorted(found, key=lambda event: (event.place(), event.kind == "crash" and event.time_ms != event.until_ms))
@@ -167,10 +161,10 @@ def _led_until(trace: PeerTrace, boot: int, runs: Iterable[Row]) -> int:
     return max((run["to_ms"] for run in runs if run["term"] in terms), default=0)
 
 
-def _changes(controller: PeerTrace, traces: Sequence[PeerTrace], end_ms: int) -> Iterator[Event]:
+def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:
     """What no entry of a log says of the configurations: the controllers' state has it, or it did not happen."""
-    written = {(one.record, one.num) for one, _ in config_writes(traces)}
-    for config in configurations(traces):
+    written = {(one.record, one.num) for one, _ in _config_writes(groups[0])}
+    for config in configurations(groups):
         num = config.num
         said: list[tuple[int, str, str]] = []
         if config.repair:
@@ -185,12 +179,12 @@ def _changes(controller: PeerTrace, traces: Sequence[PeerTrace], end_ms: int) ->
             said.append((config.in_force_ms, "in-force", f"configuration {num} is in force"))
         if not config.finished and config.committed:
             said.append((max(end_ms, config.posted_ms or 0), "unfinished", f"change {num} is not finished"))
-        yield from (Event(time_ms, _some_leader(controller), 0, kind, 0, text) for time_ms, kind, text in said)
+        yield from (Event(time_ms, _some_leader(groups[0]), 0, kind, 0, text) for time_ms, kind, text in said)
 
 
-def _some_leader(trace: PeerTrace) -> str:
-    """Who did something in this peer's group, if no disk names the leader of that time."""
-    return trace.name if trace.head.store == "kvsrv" else f"group-{trace.gid}"
+def _some_leader(group: GroupHistory) -> str:
+    """Who did something in a group, if no disk names the leader of that time."""
+    return next((name for name, one in group.traces.items() if one.head.store == "kvsrv"), f"group-{group.gid}")
 
 
 def _crash(trace: PeerTrace, last: Row, since_ms: int, until_ms: int | None) -> Event:
@@ -250,16 +244,16 @@ def _event(trace: PeerTrace, time_ms: int, kind: str, term: int, text: str, **mo
     return Event(time_ms, trace.name, trace.gid, kind, term, text, **more)
 
 
-def _log(group: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
+def _log(group: GroupHistory, journals: Sequence[Event]) -> Iterator[Event]:
     """The events in the log entries of a group, each once. They belong to the leader that appended the entry."""
-    gid = group[0].gid
+    gid = group.gid
     led = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "leader")}
     followed = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "follow")}
-    leaders = followed | led | leaders_of(group)
+    leaders = followed | led | group.leaders
     shown: set[tuple[str, str]] = set()
     before: ConfigRecord | None = None
-    entries = [one for one in entries_told(group) if not isinstance(one[0], ConfigRecord)]
-    for told, committed in sorted([*entries, *config_writes(group)], key=lambda one: one[1] != "yes"):
+    entries = [one for one in group.told if not isinstance(one[0], ConfigRecord)]
+    for told, committed in sorted([*entries, *_config_writes(group)], key=lambda one: one[1] != "yes"):
         found = _change(told, before) if isinstance(told, ConfigRecord) else _entry(told)
         before = told if isinstance(told, ConfigRecord) and (told.record, committed) == ("next", "yes") else before
         if found is None or found in shown or (isinstance(told, Elected) and told.term in led):
@@ -267,7 +261,7 @@ def _log(group: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Even
         if not isinstance(told, Members):  # the others name their change, term or epoch, which happens only once
             shown.add(found)
         leader = leaders.get(told.term)
-        name = _some_leader(group[0]) if leader is None else peer_name(gid, leader)
+        name = _some_leader(group) if leader is None else peer_name(gid, leader)
         words = found[1] + ("" if isinstance(told, Elected) else _DOUBTS[committed])
         yield Event(told.time_ms, name, gid, found[0], told.term, words, index=told.index)
 
@@ -286,33 +280,11 @@ def _in_log_order(group: Sequence[PeerTrace], found: Iterable[Event]) -> list[Ev
 _DOUBTS = {"yes": "", "unknown": " (not known to be committed)", "no": " (not committed: it had no effect)"}
 
 
-def leaders_of(group: Sequence[PeerTrace]) -> dict[int, int]:
-    """The leader of each term whose first entry is at hand."""
-    return {told.term: told.leader for trace in group for told in trace.told if isinstance(told, Elected)}
-
-
-def commitment(group: Sequence[PeerTrace]) -> Commitment:
-    """What is committed in a group."""
-    return Commitment(trace.head.shape for trace in group if trace.head.shape is not None)
-
-
-def entries_told(group: Sequence[PeerTrace]) -> list[tuple[Logged, Committed]]:
-    """What the log entries of a group say, each once and in log order, and whether they are committed."""
-    known = commitment(group)
-    found: dict[str, tuple[Logged, Committed]] = {}
-    for trace in group:
-        for told in trace.told:
-            best, fate = found.get(repr(told)) or (told, known.of((told.term, told.index)))
-            best = told if isinstance(told, Members) and told.change else best  # not each log knows it
-            found[repr(told)] = best, "yes" if told.index <= trace.durable else fate
-    return sorted(found.values(), key=lambda one: (one[0].index, one[0].term))
-
-
-def config_writes(traces: Sequence[PeerTrace]) -> Iterator[tuple[ConfigRecord, Committed]]:
+def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committed]]:
     """The puts of the controllers' records, without those that were refused. A put names the version that its controller
     has read, and versions only grow: so it is refused if a committed one before it names that version or a later one."""
     named_so_far: dict[tuple[str, int], int] = {}
-    for put, committed in entries_told([trace for trace in traces if trace.gid == 0]):
+    for put, committed in group.told:
         if isinstance(put, ConfigRecord):
             key = put.record, put.num if put.record == "past" else 0
             if put.version is None or put.version > named_so_far.get(key, -1):
@@ -431,10 +403,13 @@ class Configuration:
     note: str = ""
 
 
-def configurations(traces: Sequence[PeerTrace]) -> list[Configuration]:
+def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
     """All configurations that the controllers know, by number."""
+    if 0 not in groups:
+        return []
+    traces = list(groups[0].traces.values())
     found = {config.num: config for config in _stored(traces)}
-    writes = [one for one in config_writes(traces) if one[1] != "no"]
+    writes = [one for one in _config_writes(groups[0]) if one[1] != "no"]
     for record, committed in sorted(writes, key=lambda one: one[1] != "yes"):
         if record.record == "next":
             _posted(record, found, committed == "yes")
@@ -445,15 +420,15 @@ def configurations(traces: Sequence[PeerTrace]) -> list[Configuration]:
         known.stayed = known.stayed or _stayed(change.shards, known.shards)
         known.cancelled = known.cancelled or CANCELS.get(change.cancelled, "")
     # A repair that was never posted leaves the record again.
-    repairs = [one for trace in traces for one in trace.told if isinstance(one, Repaired)]
+    repairs = [one for one, _ in groups[0].told if isinstance(one, Repaired)]
     for kind, num, text in max(repairs, key=lambda one: (one.term, one.index), default=Repaired([])).made:
         if num in found:
             found[num].repair, found[num].note = kind, safe(text)
     steps: dict[tuple[int, int, int], dict[str, Move]] = {}
-    for group in groups_of(traces):
-        for told, committed in entries_told(group):
+    for gid, group in groups.items():
+        for told, committed in group.told:
             if isinstance(told, Move) and committed == "yes":
-                steps.setdefault((group[0].gid, told.shard, told.num), {}).setdefault(told.step, told)
+                steps.setdefault((gid, told.shard, told.num), {}).setdefault(told.step, told)
     for num, config in found.items():
         config.moves_known = num == 1 or num - 1 in found
         old = found[num - 1].shards if num - 1 in found else [0] * len(config.shards) * config.moves_known

@@ -22,6 +22,7 @@ from typing import get_args
 from shardkv.places import MANIFEST_FILE, split_name
 from shardkv.tools.inspect.ask.gather import Progress, examine, read_again, survey
 from shardkv.tools.inspect.ask.last_words import LastWords, last_words, of_these_disks
+from shardkv.tools.inspect.ask.reader import is_address
 from shardkv.tools.inspect.ask.scope import Scope, scope_of
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge import old_check, peer_check
@@ -96,7 +97,8 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
     result: Result = "faulty" if worst == "fault" else "partial" if worst == "unchecked" else "fine"
     cluster = None if members.cluster == NO_CLUSTER else members.cluster
     peers = tuple(_seen(disk, _group_of(disk, members)) for disk in all_disks)
-    return Verdict(result, cluster, known.stage.current if known else None, peers, tuple(found)), disks
+    gaps = tuple(gap for group in members.groups.values() for gap in _gaps(group))
+    return Verdict(result, cluster, known.stage.current if known else None, peers, tuple(found), gaps), disks
 
 
 def _between(members: Members, known: InForce | None) -> Iterator[Finding]:
@@ -140,6 +142,14 @@ def _unchecked(scope: Scope, members: Members, found: Sequence[Finding]) -> Iter
             if not witnesses(group):
                 text = "too few of its peers vote and have a state: it was not compared with the other groups"
                 yield Finding("unchecked", "not-compared", group.place, text, advice="Start the group, and ask again.")
+
+
+def _gaps(group: Group) -> Iterator[str]:
+    """Over the network, the recent past is not compared."""
+    kept = (log.facts.kept if not is_address(log.disk.place) else None for log in group.logs)
+    ends = (found[0] - 1 if found else log.facts.base for found, log in zip(kept, group.logs, strict=True))
+    if group.logs[1:] and (last := max(ends)):
+        yield f"{group.place}: entries 1..{last} are compacted on some peers, so a fork among them may go unseen"
 
 
 def _group_of(disk: Disk, members: Members) -> Group | None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from shardkv.peer.past_format import Kind
 from shardkv.protocol import Delete, DeleteStep, Put, SetStep, Transact, decode_command, prefixes
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
@@ -22,7 +23,7 @@ def batches(directory: Path, clients: list[int], since_ms: int, until_ms: int | 
     """First {from_ms}: the time since which no entry is missing. Then {rows}, each with the fields of `mass_writes.Batch`.
     Without `clients` it has those of all, but no single puts: they are too many to decode."""
     ids = [client.to_bytes(8, "big").lstrip(b"\0") for client in clients]
-    with open_peer(directory) as peer, open_window(peer) as window:
+    with open_peer(directory) as peer, open_window(peer, None, [Kind.ENTRIES]) as window:
         start = window.start_at(since_ms)
         first = start.at.index if 0 < start.time_ms <= since_ms else window.first.index
         yield {"from_ms": start.time_ms if first else 0}

@@ -21,10 +21,12 @@ if TYPE_CHECKING:
 
 
 class EntrySource:
-    """The entries `low` to `high`. The kept past is loaded as far as the index `back_to`, and not at all for None. No
-    transaction stays open, so a slow reader pins no pages of a running peer."""
+    """The entries `low` to `high`. The kept past is loaded as far as the index `back_to`, and not at all for None. Unless it
+    is there `to_read`, it only counts for `reach`. No transaction stays open, so a slow reader pins no pages of a peer."""
 
-    def __init__(self, peer: OpenPeer, back_to: int | None = 1, window: Window | None = None) -> None:
+    def __init__(
+        self, peer: OpenPeer, back_to: int | None = 1, window: Window | None = None, *, to_read: bool = True
+    ) -> None:
         self._peer, self._log = peer, peer.log
         self._window: Window | None = None
         with peer.log.read() as txn:
@@ -32,28 +34,31 @@ class EntrySource:
         self._joint, self._kept_to, self._problem = self.low, 0, ""
         try:
             if back_to is not None:
-                self._extend(max(back_to, 1), window)
+                self._extend(max(back_to, 1), window, to_read)
         except (StoreError, CodecError) as error:
             self._problem = f"the recent past cannot be used: {error}"
 
-    def _extend(self, back_to: int, opened: Window | None) -> None:
+    def _extend(self, back_to: int, opened: Window | None, to_read: bool) -> None:
         with self._log.read() as txn:
             base = read_base(txn)[0].index
         if back_to > base:
             return
+        from shardkv.peer.past_format import Kind
         from shardkv.tools.inspect.read.window import open_window  # which takes long to load
 
         self._kept_to = min(self.low - 1, base) if self.high else base
-        with nullcontext(opened) if opened else open_window(self._peer) as window:
+        with nullcontext(opened) if opened else open_window(self._peer, None, [Kind.ENTRIES] * to_read) as window:
             if (start := window.start_for(back_to - 1).index) <= self._kept_to and start < base:
                 self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
 
-    def problem(self) -> str:
-        """Why it may lack entries that the peer had kept, or ""."""
-        from shardkv.tools.inspect.read.window import past_damage
+    def reach(self) -> Row:
+        """{first, last, problem}: its entries, and why it may lack some that the peer had kept, or ""."""
+        problem = ""
+        if self._kept_to and not self.low == 1 <= self.high:
+            from shardkv.tools.inspect.read.window import past_damage
 
-        is_whole = not self._kept_to or self.low == 1 <= self.high
-        return "" if is_whole else self._problem or past_damage(self._peer.directory)
+            problem = self._problem or past_damage(self._peer.directory)
+        return {"first": self.low, "last": self.high, "problem": problem}
 
     def __iter__(self) -> Iterator[Entry | Gap]:
         return chain(self.compacted(self.high), self.logged())
@@ -95,7 +100,6 @@ class EntrySource:
 
 
 def kept(directory: Path) -> Row:
-    """{first, last, problem}: the entries that a peer has, in its log or in its kept past."""
+    """The `reach` of a peer's log and kept past."""
     with open_log(directory) as peer:
-        source = EntrySource(peer)
-        return {"first": source.low, "last": source.high, "problem": source.problem()}
+        return EntrySource(peer, to_read=False).reach()

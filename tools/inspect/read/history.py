@@ -23,9 +23,7 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.read.describe import Decoded, Style, decoded_operation, describe_operation
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log, open_peer
 from shardkv.tools.inspect.read.entry_source import EntrySource
-from shardkv.tools.inspect.read.past import Past, Step, operations_of, played, remembered, shard_for
-from shardkv.tools.inspect.read.readable import digest
-from shardkv.tools.inspect.read.replay import Reach, reach
+from shardkv.tools.inspect.read.past import Past, Reach, Step, operations_of, played, reach, remembered, shard_for
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.state import HELD, Player, key_row, key_text, moment, record_in
 from shardkv.tools.inspect.read.token_names import token_name, without_verifiers
@@ -34,12 +32,9 @@ from shardkv.tools.inspect.read.wording import ROW, Narrator, outcome_for_keys
 from shardkv.tools.inspect.words import Row, quoted
 
 
-def history(
-    directory: Path, key: str, export: str | None, shards: int | None, in_hex: bool, compared: bool = False
-) -> Iterator[Row]:
+def history(directory: Path, key: str, export: str | None, shards: int | None, in_hex: bool) -> Iterator[Row]:
     """What happened to a key (in hex): a heading, an object for each operation that touches the key, and last {present,
-    limits, damaged, unknown}: the key in the stored state, and what `Past` says. If the peer is `compared`, `digests`
-    has [first index, hex] for each range of entries. Raises `StoreError`, `NotThere` for a kvsrv."""
+    limits, damaged, unknown}: the key in the stored state, and what `Past` says. Raises `StoreError`, `NotThere`."""
     with open_peer(directory) as peer:
         here = reach(peer)
         name = bytes.fromhex(key)
@@ -56,20 +51,13 @@ def history(
         steps = past.steps()
         begun = list(islice(steps, 1))  # now its start is known
         yield head | {"first": here.base.index + 1, "last": here.last, "commit": here.committed, "start": past.start}
-        digests: list[tuple[int, bytearray]] = []
-        following = 0
         for step in chain(begun, steps):
             if isinstance(step, Step):
-                if (index := step.entry.id.index) != following:
-                    digests.append((index, bytearray()))
-                digests[-1][1].extend(digest(step.entry) if compared else b"")
-                following = index + 1
                 yield from subject.remembered(step) if step.player is None else subject.played(step.player, step.entry)
         limits = past.limits
         if limits and (damage := past_damage(directory)):
             limits.append(damage)
-        parts = [(first, some.hex()) for first, some in digests]
-        yield {"present": present, "digests": parts, "limits": limits, "damaged": past.damaged, "unknown": past.unknown}
+        yield {"present": present, "limits": limits, "damaged": past.damaged, "unknown": past.unknown}
 
 
 def token_names(directory: Path) -> Row:

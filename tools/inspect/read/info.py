@@ -177,7 +177,7 @@ def _past(peer: OpenPeer) -> Row:
     size = None
     with suppress(OSError):
         size = sum(DiskFiles(peer.directory / FOLDER).sizes().values())
-    with open_window(peer) as window:
+    with open_window(peer, kinds=()) as window:
         return {"first": list(window.first), "time_ms": window.time_ms or None, "bytes": size}
 
 

@@ -21,8 +21,7 @@ from shardkv.tools.backup.floor import number_for
 from shardkv.tools.inspect.answers import Move
 from shardkv.tools.inspect.moments import Controllers, DiskEnd, GroupAt, KeyRange, ShardAt
 from shardkv.tools.inspect.read.directory import NotThere, open_log, open_peer
-from shardkv.tools.inspect.read.readable import digest
-from shardkv.tools.inspect.read.replay import reach_in
+from shardkv.tools.inspect.read.past import reach_in
 from shardkv.tools.inspect.read.scan import PAST, events_of
 from shardkv.tools.inspect.read.shard_count import shard_count
 from shardkv.tools.inspect.read.state import Player, overlaid, record_in
@@ -54,17 +53,6 @@ def disk_end(directory: Path) -> Row:
         highest = max([number_for(changes), *nums.values()])
         end = DiskEnd(peer.stamp.cluster.hex(), gid, shape, written_ms, alive_ms, shard_count(peer), highest)
         return asdict(end) | {"nums": list(nums.items())}
-
-
-def last_command(directory: Path, index: int) -> Row:
-    """The `digest` of the last command up to an index, if it is still kept. Its time makes it unique to one history."""
-    with open_peer(directory) as peer, open_window(peer) as window, suppress(NotThere):
-        for at in range(index, 0, -1):
-            if (entry := next(window.entries(at, at), None)) is None:
-                break
-            if entry.kind is EntryKind.COMMAND:
-                return {"digest": digest(entry).hex()}
-    return {}
 
 
 def controllers(directory: Path, at_ms: int | None) -> Row:

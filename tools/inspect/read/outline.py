@@ -3,28 +3,21 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from shardkv.machine import versioned
 from shardkv.machine.shards import State, brought_by
 from shardkv.peer.exports import kept_exports
-from shardkv.protocol import DeleteShard, Freeze, Install, Keep, Revoke, Tag
-from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import CorruptLog
-from shardkv.raftlog.types import Entry, EntryKind
-from shardkv.tools.inspect.read.describe import decoded_operation
+from shardkv.raftlog.types import EntryKind
+from shardkv.tools.inspect.answers import Move
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.entry_source import EntrySource
+from shardkv.tools.inspect.read.past import reach_in
 from shardkv.tools.inspect.read.readable import Gap, digest
-from shardkv.tools.inspect.read.replay import reach_in
+from shardkv.tools.inspect.read.scan import COPYING, events_of
 from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.inspect.words import Row
-
-_ON_KEYS = {bytes([0x80 + items, tag]) for items in range(24) for tag in (Tag.PUT, Tag.DELETE, Tag.TRANSACT)}
-"""How nearly all commands on keys begin. They need not be decoded."""
 
 
 def outline(directory: Path, shards: int | None) -> Row:
@@ -40,7 +33,8 @@ def outline(directory: Path, shards: int | None) -> Row:
                 raise CorruptLog(f"entry {last} cannot be read")
             digests += digest(entry)
             if entry.kind is EntryKind.COMMAND:
-                steps.update(_steps(entry))
+                moves = (one for one in events_of(entry) if isinstance(one, Move))
+                steps.update((one.step, one.shard, one.num) for one in moves if one.step not in COPYING)
                 timed = entry.index, entry.time_ms
         deque(view.state.scan(versioned.ROWS), 0)
         with window.player_at(here.last) as player:
@@ -60,12 +54,3 @@ def outline(directory: Path, shards: int | None) -> Row:
                 if one.state is not State.ABSENT
             ],
         }
-
-
-def _steps(entry: Entry) -> Iterator[tuple[str, int, int]]:
-    with suppress(CodecError):  # such an entry had no effect
-        for operation in decode_operations(entry.data):
-            if operation.command[:2] not in _ON_KEYS:
-                command = decoded_operation(operation).command
-                if isinstance(command, Freeze | Install | Keep | Revoke | DeleteShard):
-                    yield type(command).__name__.lower(), command.shard, command.num

@@ -8,31 +8,110 @@ are known that a session still remembers. `Past.limits` says where that is so, a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from shardkv.config import shard_of
 from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.peer.first_format import is_old_peer
 from shardkv.protocol import Command, Expire, GroupCommand, Identify, KeyCommand, RaiseFloor, Transact
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Operation, SessionRefusal
-from shardkv.raftlog.storage import CorruptLog, read_entries
-from shardkv.raftlog.types import Entry, EntryKind
+from shardkv.raftlog.storage import (
+    CorruptLog,
+    SlotEngine,
+    fill_state,
+    read_applied,
+    read_base,
+    read_entries,
+    read_hard,
+    read_slot,
+    state_tables,
+)
+from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.replies import ok_fields
-from shardkv.store.engine import CorruptRecord, StoreError
+from shardkv.store.engine import CorruptRecord, FormatMismatch, StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.read.describe import Decoded, decoded
-from shardkv.tools.inspect.read.directory import OpenPeer, View, open_peer
+from shardkv.tools.inspect.read.directory import NotThere, OpenPeer, View, open_peer
 from shardkv.tools.inspect.read.readable import Gap, indexes, readable_entries
-from shardkv.tools.inspect.read.replay import Reach, check_reaches, imported, own_state, reach, reach_in
 from shardkv.tools.inspect.read.state import HELD, Player, joins, need_shards, overlaid, reply_row, session_of
 from shardkv.tools.inspect.read.window import Window, open_window
 from shardkv.tools.inspect.read.wording import has_written, outcome_words
 from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.words import Row, position
+from shardkv.tools.inspect.write.export import import_peer
+
+
+@dataclass(frozen=True)
+class Reach:
+    """Which entries a peer has, and which state. Entries up to `base` are compacted. What is applied is committed
+    too."""
+
+    base: LogId
+    last: int
+    committed: int
+    stored: LogId
+    stored_hash: bytes
+
+
+def reach(peer: OpenPeer) -> Reach:
+    """The reach of a peer at this moment. Raises `StoreError`, `NotThere` for a kvsrv."""
+    _ = peer.log  # raises for a kvsrv
+    with peer.view() as view:
+        return reach_in(view)
+
+
+def reach_in(view: View) -> Reach:
+    """The reach of a peer in a view."""
+    assert view.log is not None
+    applied, _, state_hash = read_applied(view.meta)
+    base, _ = read_base(view.log)
+    last = indexes(view.log)[1] or base.index
+    return Reach(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash)
+
+
+@contextmanager
+def own_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Player]:
+    """A player whose effects go to the disk: to the state in a folder of `imported`, or else to an empty one."""
+    with peer.view(shards) as view:
+        machine = view.machine
+    tables = state_tables(machine.tables)
+    with ExitStack() as stack:
+        if folder is None:
+            folder = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-")))
+            LmdbEngine.create(folder / "state", tables, peer.stamps["state"], fill_state)
+        engine = stack.enter_context(closing(LmdbEngine.open(folder / "state", tables, None)))
+        with engine.read() as txn:
+            slot = SlotEngine(engine, machine.tables, read_slot(txn))
+            player = Player(machine, slot, read_applied(txn)[0], slot)
+        yield stack.enter_context(closing(player))
+
+
+def imported(peer: OpenPeer, export: Path, folder: Path) -> Reach:
+    """Import an export of the peer's group into a new folder. Raises `BadFile`, `FormatMismatch`."""
+    import_peer(export, folder)
+    if is_old_peer(folder):
+        raise FormatMismatch(f"{export} is of the first release: `shardkv inspect import` it, then `shardkv upgrade`")
+    with open_peer(folder) as there:
+        theirs, ours = there.stamp, peer.stamp
+        if (theirs.cluster, theirs.gid) != (ours.cluster, ours.gid):
+            raise FormatMismatch(f"{export} is from another cluster or group (group {theirs.gid}, not {ours.gid})")
+        return reach(there)
+
+
+def check_reaches(export: Path, there: Reach, here: Reach) -> None:
+    """Raise `NotThere` if entries between an export and the log of the peer are missing."""
+    if there.committed < here.base.index:
+        raise NotThere(
+            f"{export} has the entries up to {there.committed}, and the log begins after {here.base.index}: "
+            "those between them are missing"
+        )
 
 
 class Step(NamedTuple):
@@ -73,10 +152,10 @@ class Past:
         return [*self._limits, *blind]
 
     def steps(self) -> Iterator[Step | Gap]:
-        """Each index at most once, in order. Raises `StoreError`, and for a named export what `replay.imported` does."""
+        """Each index at most once, in order. Raises `StoreError`, and for a named export what `imported` does."""
         return (step for step in self.walk() if not isinstance(step, Player))
 
-    def walk(self) -> Iterator[Step | Gap | Player]:
+    def walk(self) -> Generator[Step | Gap | Player, None, None]:
         """As `steps`, and between them a player for each state from which the replay goes on."""
         here = reach(self._peer)
         try:

@@ -4,7 +4,7 @@ The log can be applied to one of these states:
 
 * an empty one, if the log still has its first entry;
 * that of an export, which the user names or the peer has kept;
-* the stored state of the peer, for the entries after it, and for those in its `window` before it.
+* the stored state of the peer, for the entries after it. For compacted ones, `Past` finds a state.
 
 With the first two, the state is built in a temporary directory from nothing but the entries. If it is then equal to
 the stored state, that one is right. The two are compared at the index of the stored state: their hashes, and row by
@@ -23,26 +23,20 @@ from tempfile import TemporaryDirectory
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import ShardRecord, scope_of
-from shardkv.peer.first_format import is_old_peer
 from shardkv.raftlog import sessions
 from shardkv.raftlog.storage import (
     LOG_TABLES,
     CorruptLog,
-    SlotEngine,
-    fill_state,
     read_applied,
-    read_base,
-    read_hard,
-    read_slot,
-    state_tables,
 )
-from shardkv.raftlog.types import Entry, LogId
-from shardkv.store.engine import FormatMismatch, ReadTxn
+from shardkv.raftlog.types import Entry
+from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.phrases import STORED_STATE
-from shardkv.tools.inspect.read.directory import NotThere, OpenPeer, View, open_peer
-from shardkv.tools.inspect.read.readable import indexes, readable_entries
+from shardkv.tools.inspect.read.directory import NotThere, OpenPeer, open_peer
+from shardkv.tools.inspect.read.past import Past, Reach, Step, check_reaches, imported, own_state, reach, reach_in
+from shardkv.tools.inspect.read.readable import readable_entries
 from shardkv.tools.inspect.read.shard_count import shard_count
 from shardkv.tools.inspect.read.state import (
     HELD,
@@ -56,84 +50,10 @@ from shardkv.tools.inspect.read.state import (
     rows,
 )
 from shardkv.tools.inspect.read.token_names import without_verifiers
-from shardkv.tools.inspect.read.window import Window, open_window
 from shardkv.tools.inspect.words import Row, position, shown
-from shardkv.tools.inspect.write.export import import_peer
 
 DIFFERENCES_MAX = 10
 """How many differences between two states are shown."""
-
-
-@dataclass(frozen=True)
-class Reach:
-    """Which entries a peer has, and which state. Entries up to `base` are compacted. What is applied is committed
-    too."""
-
-    base: LogId
-    last: int
-    committed: int
-    stored: LogId
-    stored_hash: bytes
-
-
-def reach(peer: OpenPeer) -> Reach:
-    """The reach of a peer at this moment. Raises `StoreError`, `NotThere` for a kvsrv."""
-    _ = peer.log  # raises for a kvsrv
-    with peer.view() as view:
-        return reach_in(view)
-
-
-def reach_in(view: View) -> Reach:
-    """The reach of a peer in a view."""
-    assert view.log is not None
-    applied, _, state_hash = read_applied(view.meta)
-    base, _ = read_base(view.log)
-    last = indexes(view.log)[1] or base.index
-    return Reach(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash)
-
-
-# --- where it starts -------------------------------------------------------------------------------------------------
-
-
-@contextmanager
-def own_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Player]:
-    """A player whose effects go to the disk: to the state in a folder of `imported`, or else to an empty one."""
-    with peer.view(shards) as view:
-        machine = view.machine
-    tables = state_tables(machine.tables)
-    with ExitStack() as stack:
-        if folder is None:
-            folder = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-")))
-            LmdbEngine.create(folder / "state", tables, peer.stamps["state"], fill_state)
-        engine = stack.enter_context(closing(LmdbEngine.open(folder / "state", tables, None)))
-        with engine.read() as txn:
-            slot = SlotEngine(engine, machine.tables, read_slot(txn))
-            player = Player(machine, slot, read_applied(txn)[0], slot)
-        yield stack.enter_context(closing(player))
-
-
-def imported(peer: OpenPeer, export: Path, folder: Path) -> Reach:
-    """Import an export of the peer's group into a new folder. Raises `BadFile`, `FormatMismatch`."""
-    import_peer(export, folder)
-    if is_old_peer(folder):
-        raise FormatMismatch(f"{export} is of the first release: `shardkv inspect import` it, then `shardkv upgrade`")
-    with open_peer(folder) as there:
-        theirs, ours = there.stamp, peer.stamp
-        if (theirs.cluster, theirs.gid) != (ours.cluster, ours.gid):
-            raise FormatMismatch(f"{export} is from another cluster or group (group {theirs.gid}, not {ours.gid})")
-        return reach(there)
-
-
-def check_reaches(export: Path, there: Reach, here: Reach) -> None:
-    """Raise `NotThere` if entries between an export and the log of the peer are missing."""
-    if there.committed < here.base.index:
-        raise NotThere(
-            f"{export} has the entries up to {there.committed}, and the log begins after {here.base.index}: "
-            "those between them are missing"
-        )
-
-
-# --- replay: the state at an index -----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -192,14 +112,11 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     index = _index(target, here)
     from_stored = target.export is None and (here.base.index > 0 or index > here.last)
     exports = kept_exports(peer.directory) if from_stored else {}
-    if exports and index < here.stored.index and not _in_window(peer, target, index):
-        with _from_kept_exports(peer, target, index, exports) as (then, summary):
-            yield then, summary | {"stored": list(here.stored), "stored_hash": here.stored_hash.hex()}
-        return
     earlier = [path for number, path in exports.items() if here.base.index <= number < index]
     if earlier and index == here.stored.index <= here.last:  # so the stored state is not just compared with itself
         target, from_stored = replace(target, export=earlier[-1]), False
-    with (_from_stored if from_stored else _from_start)(peer, target) as reached:
+    source = _from_start if not from_stored else _from_past if index < here.stored.index else _from_stored
+    with source(peer, target) as reached:
         player, here = reached.player, reached.here
         known = target.shards is not None or peer.stamp.gid == 0
         then = Moment(
@@ -209,33 +126,28 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
         yield then, {**summary, **_comparison(peer, here, then, from_stored)}
 
 
-def _in_window(peer: OpenPeer, target: Target, index: int) -> bool:
-    with open_window(peer, target.shards) as window:
-        return window.start_for(index).index <= index
-
-
 @contextmanager
-def _from_kept_exports(
-    peer: OpenPeer, target: Target, index: int, exports: dict[int, Path]
-) -> Iterator[tuple[Moment, Row]]:
-    """The state at an index before the stored one. Each export has the log from the export before it on. So the last
-    export up to the index has the state to start from, and the next one has the entries."""
-    below = [path for number, path in exports.items() if number <= index]
-    above = [path for number, path in exports.items() if number > index]
-    target = replace(target, to=str(index), export=below[-1] if below else None)
-    if not above:
-        with replayed(peer, target) as found:
-            yield found
-        return
-    with TemporaryDirectory(prefix="shardkv-inspect-") as folder:
-        import_peer(above[0], Path(folder) / "next")
-        with open_peer(Path(folder) / "next") as following:
-            if not below and reach(following).base.index:
-                raise NotThere(
-                    f"index {index} cannot be reached: the first export that was kept is as of {min(exports)}"
-                )
-            with replayed(following, target) as found:
-                yield found
+def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+    """A state before the stored one, from the kept past or the kept exports."""
+    to, begun = _index(target, here := reach(peer)), None
+    past = Past(peer, target.shards, since=to + 1)
+    with closing(past.walk()) as steps:
+        for step in steps:
+            player = step.player if isinstance(step, Step) else step if isinstance(step, Player) else None
+            if player is None:
+                continue
+            begun = player.at.index if begun is None else begun
+            if player.at.index > to:
+                break
+            if isinstance(step, Step) and player.at.index < to:
+                player.play(step.entry)
+            if player.at.index == to:
+                yield _Reached(here, player, past.start.partition(", then ")[0], begun)
+                return
+    if past.damaged:
+        raise CorruptLog(f"index {to} cannot be reached: {'; '.join(past.limits)}")
+    why = f"the log begins after {here.base.index}, the earliest state is as of {begun}"
+    raise NotThere(f"index {to} cannot be reached: {why}; give --export a file as of {to} or before")
 
 
 def _index(target: Target, here: Reach) -> int:
@@ -291,22 +203,13 @@ def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
 
 @contextmanager
 def _from_stored(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
-    """The stored state, with the log after it or the kept past before it, all as of one moment."""
+    """The stored state, with the log after it, as of one moment."""
     with peer.view(target.shards) as view:
         assert view.log is not None
         here = reach_in(view)
         to, stored = _index(target, here), here.stored
         if to < stored.index:
-            window = Window(peer, view, target.shards)
-            first = window.start_for(to).index
-            if to < first:
-                raise NotThere(
-                    f"index {to} cannot be reached: the log begins after {here.base.index}, the earliest state is as of "
-                    f"{first}; give --export a file as of {to} or before"
-                )
-            with window.player_at(to) as player:
-                yield _Reached(here, player, f"the kept past, as of index {first}", first)
-            return
+            raise NotThere(f"the peer has stored a state after entry {to} just now: try again")
         with overlaid(view) as player:
             for entry in player.catch_up(view.log, to):
                 need_shards(peer, target.shards, entry)

@@ -34,6 +34,8 @@ PAST = config_key(0)[: -len("0" * 15)].encode()
 """The prefix of the keys under which the controllers keep old configurations."""
 PROBE = "probe"
 """The step of a chunk without rows, which only asks how much has arrived. Also of the later pages of a live copy."""
+COPYING = (PROBE, "chunk", "note")
+"""The steps that hand nothing over."""
 
 _TOLD = prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
 _MAY_TELL = re.compile(b"|".join(map(re.escape, _TOLD))).search

@@ -50,7 +50,7 @@ from shardkv.tools.inspect.answers import Elected, Move
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.read.directory import OpenPeer, View, open_log
 from shardkv.tools.inspect.read.readable import members_in
-from shardkv.tools.inspect.read.scan import PROBE, events_of
+from shardkv.tools.inspect.read.scan import COPYING, events_of
 from shardkv.tools.inspect.read.state import overlaid, record_in
 from shardkv.tools.inspect.words import Row
 
@@ -72,7 +72,7 @@ class Unapplied:
             self.members[entry.index] = members_in(entry)
         for move in events_of(entry):
             if isinstance(move, Move):
-                reached = move.num, move.step not in (PROBE, "chunk", "note")
+                reached = move.num, move.step not in COPYING
                 self.moves[move.shard] = max(reached, self.moves.get(move.shard, reached))
 
 

@@ -3,14 +3,14 @@
 Both answers begin with the object of `heading`; that of `trace` also has the `shape` of the log, if it can be read.
 Then come, for a peer with a log:
 
-    sketch   {"rows": [[index, term, digest, kind, voters | null] ...]}, for comparing logs. In place of entries that
-             cannot be read, the row is [first, last, text, "gap", null]
+    sketch   {"rows": [[index, term, digest, kind, voters | null] ...]}, for comparing the log of a running peer. In place
+             of entries that cannot be read, the row is [first, last, text, "gap", null]
     trace    objects of these types, for showing what happened
         journal  time_ms boot name term peer owner
-        run      first last term from_ms to_ms           consecutive entries of one term
+        run      first last term from_ms to_ms           consecutive entries of one term; if compared, also their digests
         kept     as run                                  those that only the kept past has
-        past     text                                    why the kept past may lack entries
-        gap      index term time_ms text                 entries that cannot be read
+        past     first last problem                      as `entry_source.kept`
+        gap      index last term time_ms text            entries that cannot be read
         current  num next                                controllers: the configuration in force, the stored record next
         stored   as `answers.ConfigRecord`               controllers: an old configuration
         and what the entries say: see `answers.Logged`
@@ -38,14 +38,14 @@ from shardkv.tools.inspect.read import info
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log
 from shardkv.tools.inspect.read.entry_source import EntrySource
 from shardkv.tools.inspect.read.readable import Gap, digest
-from shardkv.tools.inspect.read.scan import PAST, PROBE, events_of, record_of
+from shardkv.tools.inspect.read.scan import COPYING, PAST, PROBE, events_of, record_of
 from shardkv.tools.inspect.read.state import moment, record_in
 from shardkv.tools.inspect.read.survey import log_shape
 from shardkv.tools.inspect.read.wording import change_of_members
 from shardkv.tools.inspect.words import Row
 
 BATCH = 512
-"""Rows of a sketch in one object."""
+"""Rows of a sketch in one object, and the most digests of a run."""
 
 
 def heading(peer: OpenPeer) -> Row:
@@ -60,14 +60,14 @@ def heading(peer: OpenPeer) -> Row:
 # --- the sketch ------------------------------------------------------------------------------------------------------
 
 
-def sketch(directory: Path, kept: bool = False) -> Iterator[Row]:
-    """See the head of the module. With `kept`, it begins with the kept past. Raises `StoreError` and `CodecError`."""
+def sketch(directory: Path) -> Iterator[Row]:
+    """See the head of the module. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         yield heading(peer)
         if "log" not in peer.engines:
             return
         rows: list[list[object]] = []
-        for entry in EntrySource(peer, 1 if kept else None):
+        for entry in EntrySource(peer, None):
             if isinstance(entry, Entry):
                 told = events_of(entry) if entry.kind is EntryKind.MEMBERSHIP else ()
                 voters = next((one.voters for one in told if isinstance(one, Members)), None)
@@ -83,47 +83,52 @@ def sketch(directory: Path, kept: bool = False) -> Iterator[Row]:
 # --- the trace -------------------------------------------------------------------------------------------------------
 
 
-def trace(directory: Path, known: Sequence[tuple[int, int, int]] = ()) -> Iterator[Row]:
+def trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared: str = "") -> Iterator[Row]:
     """See the head of the module. Compacted entries that are `known`, as (group, first, last), may be left out.
-    Raises `StoreError` and `CodecError`."""
+    `compared` is as of `ask.traces.read_trace`. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         head = heading(peer)
         with suppress(StoreError, CodecError):
             head["shape"] = asdict(log_shape(peer))
         yield head
-        if peer.stamp.gid == 0 and not peer.without_state:
+        if peer.stamp.gid == 0 and not peer.without_state and not compared:
             yield from _stored(peer)
         if "log" in peer.engines:
             with peer.log.read() as txn:
-                journal = [{"type": "journal", **asdict(record)} for record in read_journal(txn)]
+                journal = [{"type": "journal", **asdict(record)} for record in (() if compared else read_journal(txn))]
             yield from journal
             base = head["base"][1]
             needed = min([base, *(first - 1 for gid, first, last in known if gid == peer.stamp.gid and last >= base)])
-            source = EntrySource(peer, 1 if needed else None)
-            yield from _entries(peer, source, source.compacted(needed), "kept")
-            yield from _entries(peer, source, source.logged(), "run")
-            yield {"type": "past", "text": source.problem()}
+            source = EntrySource(peer, 1 if needed else None, to_read=compared != "log")
+            yield from _entries(peer, source, source.compacted(needed * (compared != "log")), "kept", bool(compared))
+            yield from _entries(peer, source, source.logged(), "run", bool(compared))
+            yield {"type": "past", **source.reach()}
 
 
-def _entries(peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap], kind: str) -> Iterator[Row]:
+def _entries(
+    peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap], kind: str, compared: bool
+) -> Iterator[Row]:
     run: Row | None = None
-    chunks: set[tuple[int, int]] = set()
+    digests: list[bytes] = []
+    chunks, controller = set[tuple[int, int]](), peer.stamp.gid == 0 and not compared
     for entry in entries:
         if isinstance(entry, Gap):
-            gap = {"type": "gap", "index": entry.first, "term": 0, "time_ms": 0, "text": entry.text}
+            gap = {"type": "gap", "index": entry.first, "last": entry.last, "term": 0, "time_ms": 0, "text": entry.text}
             yield from [gap] * entry.damage
             continue
         index, term = entry.id.index, entry.id.term
-        if run is None or run["term"] != term or run["last"] + 1 != index:
+        if run is None or run["term"] != term or run["last"] + 1 != index or len(digests) == BATCH:
             if run is not None:
-                yield run
+                yield run | {"digests": b"".join(digests).hex()}
+                digests.clear()
             run = {"type": kind, "first": index, "last": index, "term": term, "from_ms": 0, "to_ms": 0}
         run["last"] = index
+        digests += [digest(entry)] if compared else []
         if entry.time_ms:
             run["from_ms"] = run["from_ms"] or entry.time_ms
             run["to_ms"] = entry.time_ms
-        for found in events_of(entry, controller=peer.stamp.gid == 0):
-            if isinstance(found, Move) and found.step in (PROBE, "chunk", "note"):
+        for found in events_of(entry, controller=controller):
+            if isinstance(found, Move) and found.step in COPYING:
                 if found.step == PROBE or (found.shard, found.num) in chunks:
                     continue  # only the first rows and the first note of a move are of interest
                 chunks.add((found.shard, found.num))
@@ -131,7 +136,7 @@ def _entries(peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap]
                 found = replace(found, change=change_of_members(source.members_before, peer.stamp.gid, entry))
             yield found.as_row()
     if run is not None:
-        yield run
+        yield run | {"digests": b"".join(digests).hex()}
 
 
 def _number_in_force(peer: OpenPeer) -> int:

@@ -20,9 +20,8 @@ from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.shards import scope_of
 from shardkv.peer.past_format import FOLDER, Kind, checkpoint, pieces_before
-from shardkv.protocol import Revoke, prefixes, split_epoch
+from shardkv.protocol import Revoke, prefixes
 from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
-from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.sessions import counters, tally
 from shardkv.raftlog.storage import (
     EMPTY,
@@ -35,12 +34,12 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_journal,
 )
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, LogId
+from shardkv.raftlog.types import ZERO, Entry, HardState, LogId
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.records import OVERHEAD_BYTES, PROGRESS_RECORDS, prefix_stop
 from shardkv.store.segments import DiskFiles
-from shardkv.tools.inspect.answers import say
+from shardkv.tools.inspect.answers import Move, say
 from shardkv.tools.inspect.facts import NO_STATE, Problem
 from shardkv.tools.inspect.read.directory import (
     LogMissing,
@@ -53,7 +52,8 @@ from shardkv.tools.inspect.read.directory import (
     open_peer,
     structure_findings,
 )
-from shardkv.tools.inspect.read.readable import digest
+from shardkv.tools.inspect.read.readable import digest, indexes
+from shardkv.tools.inspect.read.scan import events_of
 from shardkv.tools.inspect.read.state import HELD
 from shardkv.tools.inspect.read.survey import Unapplied, facts
 from shardkv.tools.inspect.read.window import past_damage
@@ -169,8 +169,7 @@ def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -
                     if not report.findings:
                         report.add("state", [*_hash(view), *_shards(view)])
                     if isinstance(compared, str) and all(report.kinds.get(one) == "crash" for one in report.findings):
-                        revokes = report.revokes or _past_revokes(directory, view)
-                        report.facts = facts(peer, view, unapplied) | {"revokes": revokes}
+                        report.facts = facts(peer, view, unapplied) | _past(directory, view, report.revokes)
             except (CorruptRecord, CorruptLog, CodecError) as error:
                 report.findings.append(str(error))
         if report.facts is not None:
@@ -281,21 +280,22 @@ def _check_log(
 
 
 def _revokes(entry: Entry) -> bool:
-    with suppress(CodecError):  # it had no effect
-        operations = decode_operations(entry.data) if entry.kind is EntryKind.COMMAND else ()
-        return any(split_epoch(one.command)[1].startswith(REVOKE) for one in operations)
-    return False
+    return any(isinstance(one, Move) and one.step == "revoke" for one in events_of(entry))
 
 
-def _past_revokes(directory: Path, view: View) -> bool:
-    """Whether the recent past has such an entry. Damage ends the search: see `past_damage`."""
+def _past(directory: Path, view: View, revokes: bool) -> Row:
+    """The facts `kept`, and `revokes` also for the recent past. Damage ends the search: see `past_damage`."""
+    if view.log is None:
+        return {}
+    base, (low, high) = read_base(view.log)[0].index, indexes(view.log)
+    first = low if high else base + 1
     with suppress(OSError, StoreError, CodecError):
         for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
+            first = min(first, piece.before.at.index + 1)
             frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)
-            entries = piece.entries() if any(REVOKE in payload for payload in frames) else ()
-            if any(REVOKE in entry.data and _revokes(entry) for entry in entries):
-                return True
-    return False
+            entries = piece.entries() if not revokes and any(REVOKE in payload for payload in frames) else ()
+            revokes = revokes or any(REVOKE in entry.data and _revokes(entry) for entry in entries)
+    return {"kept": (first, base), "revokes": revokes}
 
 
 def _positions(

@@ -1,16 +1,17 @@
 """The window of a peer: the part of its history in which the state before and after each entry can be computed.
 
 It ends with the log. It reaches back from the stored state as far as the pieces in past/ do (`shardkv.peer.past_format`),
-or to the very beginning while the log has its first entry. Pieces are read only as far back as needed, and stay in memory.
+or to the very beginning while the log has its first entry. Pieces are read only as far back as needed, and the `kinds`
+of their frames that the caller needs stay in memory.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from shardkv.peer.past_format import FOLDER, Checkpoint, Piece, checkpoint, corrupt_files, pieces_before
+from shardkv.peer.past_format import FOLDER, Checkpoint, Kind, Piece, checkpoint, corrupt_files, pieces_before
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_time
 from shardkv.raftlog.types import ZERO, Entry, LogId
@@ -25,12 +26,12 @@ from shardkv.tools.inspect.words import counted, position
 
 
 @contextmanager
-def open_window(peer: OpenPeer, shards: int | None = None) -> Iterator[Window]:
+def open_window(peer: OpenPeer, shards: int | None = None, kinds: Iterable[Kind] = Kind) -> Iterator[Window]:
     """The window of a peer at this moment. Raises as `OpenPeer.view`, and `NotThere` for a kvsrv."""
     _ = peer.log
     shards = shard_count(peer, shards)
     with peer.view(shards) as view:
-        yield Window(peer, view, shards)
+        yield Window(peer, view, shards, kinds)
 
 
 def past_damage(directory: Path) -> str:
@@ -45,7 +46,7 @@ def past_damage(directory: Path) -> str:
 class Window:
     """Use it while the `view` is open. Whether an entry after the stored state is committed is for the caller to check."""
 
-    def __init__(self, peer: OpenPeer, view: View, shards: int | None) -> None:
+    def __init__(self, peer: OpenPeer, view: View, shards: int | None, kinds: Iterable[Kind] = Kind) -> None:
         assert view.log is not None
         self.view, self._peer, self._shards = view, peer, shards
         self._log: ReadTxn = view.log
@@ -53,12 +54,13 @@ class Window:
         self._stored = Checkpoint(read_applied(view.meta)[0], read_time(view.meta), b"")
         self._base = read_base(view.log)[0]
         self._pieces: list[Piece] = []  # the newest first
-        self._older = self._read_pieces()
+        self._older = self._read_pieces({*kinds})
 
-    def _read_pieces(self) -> Iterator[Piece]:
+    def _read_pieces(self, kinds: Container[int]) -> Iterator[Piece]:
         with suppress(OSError, CorruptRecord):
             stored = checkpoint(self.view.state, self.view.machine.tables)
-            yield from pieces_before(DiskFiles(self._peer.directory / FOLDER), stored)
+            for piece in pieces_before(DiskFiles(self._peer.directory / FOLDER), stored):
+                yield piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds])
 
     def _back_to(self, index: int) -> list[Piece]:
         """The pieces to undo for a state at or before this index, or else all that there are."""

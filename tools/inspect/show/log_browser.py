@@ -37,7 +37,7 @@ def log_browser(
 ) -> tuple[Widget | None, dict[int, list[Fork]]]:
     """The browser, or None if no peer has a log, and the forks of each group.
     `hidden` are the options of `listing.log` that redact values, if any."""
-    logs = {trace.place: trace for trace in traces if trace.place is not None and trace.head.last.index}
+    logs = {trace.place: trace for trace in traces if trace.head.last.index}
     if not logs:
         return None, {}
     limits: list[str] = []

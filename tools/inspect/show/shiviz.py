@@ -13,7 +13,7 @@ edges between hosts do not use wall clocks. There is one only where an event mus
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
@@ -21,8 +21,9 @@ from itertools import pairwise
 from shardkv.places import peer_name
 from shardkv.tools.common.failure import NEGATIVE, fail
 from shardkv.tools.inspect.answers import ConfigRecord, Members, Move
-from shardkv.tools.inspect.ask.traces import PeerTrace, gaps_of, groups_of
-from shardkv.tools.inspect.judge.timeline import entries_told, journal_events, leaders_of
+from shardkv.tools.inspect.ask.group_history import GroupHistory
+from shardkv.tools.inspect.ask.traces import PeerTrace
+from shardkv.tools.inspect.judge.timeline import journal_events
 from shardkv.tools.inspect.words import clock
 
 PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
@@ -43,22 +44,22 @@ class HostEvent:
     clock: dict[str, int] = field(default_factory=dict)
 
 
-def shiviz(traces: Sequence[PeerTrace]) -> Iterator[str]:
+def shiviz(groups: Collection[GroupHistory]) -> Iterator[str]:
     """The lines of the file. Raises `Failure` as `ordered`."""
     yield PARSER
     yield ""
-    for node in ordered(graph(traces)):
+    for node in ordered(graph(groups)):
         yield f"{node.host} {json.dumps(node.clock, sort_keys=True)}"
         yield node.text
 
 
-def graph(traces: Sequence[PeerTrace]) -> list[HostEvent]:
+def graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
     """All events with their edges, by host."""
-    hosts = {trace.name: _own(trace) for trace in traces}
-    for group in groups_of(traces):
-        _elections(group, hosts)
-    _moves(traces, hosts)  # before `_entries`, whose events end a leadership
-    for group in groups_of(traces):
+    hosts = {name: _own(trace) for group in groups for name, trace in group.traces.items()}
+    for group in groups:
+        _elections(list(group.traces.values()), hosts)
+    _moves(groups, hosts)  # before `_entries`, whose events end a leadership
+    for group in groups:
         _entries(group, hosts)
     for nodes in hosts.values():
         for before, node in pairwise(nodes):
@@ -131,10 +132,10 @@ def _append(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostE
     return True
 
 
-def _entries(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
-    gid, leaders = group[0].gid, leaders_of(group)
+def _entries(group: GroupHistory, hosts: dict[str, list[HostEvent]]) -> None:
+    gid, leaders = group.gid, group.leaders
     holds: dict[int, list[tuple[PeerTrace, HostEvent, int, int]]] = {}
-    for trace in group:
+    for trace in group.traces.values():
         for run in trace.runs:
             text = f"its log holds the entries {run['first']}..{run['last']} of term {run['term']}"
             node = HostEvent(trace.name, text, "holds", run["term"])
@@ -152,12 +153,12 @@ def _entries(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> N
                     node.after.append(appended)
 
 
-def _moves(traces: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
+def _moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) -> None:
     """The steps of configuration changes, at the leaders that appended them."""
     steps: dict[tuple[str, int, int, int], HostEvent] = {}
-    for group in (group for group in groups_of(traces) if not gaps_of(group)):
-        gid, leaders = group[0].gid, leaders_of(group)
-        for told, committed in entries_told(group):
+    for group in (group for group in groups if not group.gaps(damaged=False)):
+        gid, leaders = group.gid, group.leaders
+        for told, committed in group.told:
             if not isinstance(told, Move | ConfigRecord) or committed != "yes" or told.term not in leaders:
                 continue
             step, shard = (told.step, told.shard) if isinstance(told, Move) else (told.record, 0)

@@ -25,10 +25,10 @@ from shardkv.tools.common.page import (
     roles,
 )
 from shardkv.tools.inspect.answers import Members
-from shardkv.tools.inspect.ask.group_history import Fork
-from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
+from shardkv.tools.inspect.ask.group_history import Fork, GroupHistory, groups_of
+from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Commitment
-from shardkv.tools.inspect.judge.timeline import Configuration, Event, commitment, journal_events
+from shardkv.tools.inspect.judge.timeline import Configuration, Event, journal_events
 from shardkv.tools.inspect.words import clock, counted, ranges, span
 
 CONFIGS_MAX = 50
@@ -104,9 +104,9 @@ def page(
         blocks.append(grid)
     if browser is not None:  # the page of a test is about its steps
         blocks.insert(len(blocks) if steps else 0, browser)
-    blocks.append(_logs(traces, forks or {}))
-    for group in groups_of(traces):
-        blocks += (_side_by_side(group, fork) for fork in (forks or {}).get(group[0].gid, ()))
+    groups = groups_of(traces)
+    blocks.append(_logs(groups, forks or {}))
+    blocks += (_side_by_side(groups[gid], fork) for gid, some in sorted((forks or {}).items()) for fork in some)
     if configs:
         blocks.append(_shards(configs))
     blocks.append(_events([event for event in found if event.kind != "client"], begin))
@@ -207,15 +207,11 @@ def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:
     return Lane("step", spans, "Clients"), grid
 
 
-def _logs(traces: Sequence[PeerTrace], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
+def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
     """Each log beside the longest one of its group."""
     lanes = []
-    longest: dict[int, int] = {}
-    for trace in traces:
-        longest[trace.gid] = max(longest.get(trace.gid, 0), trace.head.last.index)
-    known = {gid: commitment([trace for trace in traces if trace.gid == gid]) for gid in longest}
-    for trace in traces:
-        most = longest[trace.gid]
+    for trace in (trace for group in groups.values() for trace in group.traces.values()):
+        most = max(one.head.last.index for one in groups[trace.gid].traces.values())
         if not most:
             continue  # a single configuration server has no log
         (term, base), applied, commit = trace.head.base, trace.head.applied.index, trace.head.commit
@@ -224,7 +220,7 @@ def _logs(traces: Sequence[PeerTrace], forks: Mapping[int, Sequence[Fork]]) -> L
             first, last, term = run["first"], run["last"], run["term"]
             text = f"has {first} to {last} of term {term}"
             spans.append(Span("entries", (first - 1) / most, last / most, text, f"term {term}", term))
-        spans += _forked(trace, forks.get(trace.gid, ()), most, known[trace.gid])
+        spans += _forked(trace, forks.get(trace.gid, ()), most, groups[trace.gid].commitment())
         spans.append(Span("applied", 0, applied / most, f"has the effects of 1 to {applied} on disk"))
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
         heading = f"{group_name(trace.gid)}, {most:,} entries"
@@ -248,18 +244,18 @@ def _side_name(number: int) -> str:
     return f"side {number + 1}"
 
 
-def _side_by_side(group: Sequence[PeerTrace], fork: Fork) -> Grid:
+def _side_by_side(group: GroupHistory, fork: Fork) -> Grid:
     """The entries of each side, from a little before the fork."""
-    known = commitment(group)
+    known = group.commitment()
     heads = [
         f"{_side_name(number)}: {', '.join(side.names)} ({FATES[known.of((side.term, fork.at))]})"
         for number, side in enumerate(fork.sides)
     ]
-    title = f"The logs of group {group[0].gid} fork at entry {fork.at}"
+    title = f"The logs of group {group.gid} fork at entry {fork.at}"
     grid = Grid(title, ["entry", *heads], 1 + len(heads))
     for index in sorted({index for side in fork.sides for index in side.lines}):
         grid.add(str(index), *(side.lines.get(index, "") for side in fork.sides), bad=index == fork.at)
-    last = max(trace.head.last.index for trace in group)
+    last = max(trace.head.last.index for trace in group.traces.values())
     if grid.rows and last > (shown := int(grid.rows[-1].cells[0])):
         grid.add(f"{shown + 1} to {last}", *["click on the log above"] * len(heads))
     return grid

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.ask.gather import Progress
-from shardkv.tools.inspect.ask.reader import Unreadable
-from shardkv.tools.inspect.ask.traces import PeerTrace, read_trace
+from shardkv.tools.inspect.ask.group_history import groups_of
+from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, readable_traces
 from shardkv.tools.inspect.judge.findings import Verdict
 from shardkv.tools.inspect.judge.timeline import Event, configurations, events, journal_events
 from shardkv.tools.inspect.show.log_browser import log_browser
@@ -26,34 +25,19 @@ from shardkv.tools.inspect.show.verdict_text import (
     title,
     what_was_seen,
 )
-from shardkv.tools.inspect.words import safe
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
     """One for each peer of the verdict's cluster that can be read. The verdict says why another one cannot."""
     found: dict[tuple[int, int], PeerTrace] = {}
     cluster = verdict.cluster
-    for peer in verdict.peers:
-        with suppress(Unreadable):
-            trace = read_trace(Path(peer.place), found.values())
-            key = trace.gid, trace.head.peer
-            if cluster is None and trace.runs:  # a single peer that has lost its state still has a log
-                cluster = trace.head.cluster
-            if trace.head.cluster == cluster and (key not in found or peer.name == trace.name):
-                found[key] = trace
+    for trace in readable_traces(Path(peer.place) for peer in verdict.peers):
+        key = trace.gid, trace.head.peer
+        if cluster is None and trace.runs:  # a single peer that has lost its state still has a log
+            cluster = trace.head.cluster
+        if trace.head.cluster == cluster and (key not in found or trace.place.name == trace.name):
+            found[key] = trace
     return [found[key] for key in sorted(found)]
-
-
-def _old_disks(verdict: Verdict, traces: Sequence[PeerTrace]) -> list[PeerTrace]:
-    """The cluster's other directories, such as the old disk of a replaced peer. Each has the name of its directory."""
-    found, places, names = [], {trace.place for trace in traces}, {trace.name for trace in traces}
-    for peer in (peer for peer in verdict.peers if Path(peer.place) not in places):
-        with suppress(Unreadable):
-            trace = read_trace(Path(peer.place))
-            if trace.head.cluster == verdict.cluster:
-                name = safe(peer.place if peer.name in names else peer.name)
-                found.append(replace(trace, head=replace(trace.head, name=name)))
-    return found
 
 
 def verdict_page(
@@ -68,7 +52,9 @@ def verdict_page(
     whole = Page("What happened", [])
     if traces:
         hidden = {"salt": os.urandom(16).hex(), "keep_keys": True} if redact else {}
-        old, configs = _old_disks(verdict, traces), configurations(traces)
+        others = [Path(peer.place) for peer in verdict.peers if all(Path(peer.place) != one.place for one in traces)]
+        old = old_traces((one for one in readable_traces(others) if one.head.cluster == verdict.cluster), traces)
+        configs = configurations(groups_of(traces))
         progress(0, 1)
         found = events(traces) if found is None else found
         story = [*found, *(event for trace in old for event in journal_events(trace))]

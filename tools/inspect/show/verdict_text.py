@@ -53,7 +53,7 @@ def heading(verdict: Verdict) -> tuple[str, bool | None]:
 
 
 def what_was_seen(verdict: Verdict) -> str:
-    """One sentence about the places that were read."""
+    """Which places were read, and which of their entries were not compared."""
     read = [peer for peer in verdict.peers if peer.gid is not None]
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
         return f"Read the folder {read[0].place}."
@@ -61,9 +61,8 @@ def what_was_seen(verdict: Verdict) -> str:
     text = f"Read {counted(len(read), 'peer')}"
     text += f" of group{'s' * (len(groups) > 1)} {listed(groups)}" if groups else ""
     text += f", cluster {verdict.cluster[:8]}" if verdict.cluster else ""
-    return f"{text}." + (
-        "" if verdict.configuration is None else f" Configuration {verdict.configuration} is in force."
-    )
+    text += "" if verdict.configuration is None else f". Configuration {verdict.configuration} is in force"
+    return f"{text}." + "".join(f" In {gap}." for gap in verdict.gaps)
 
 
 def cells(peer: SeenPeer, verdict: Verdict) -> tuple[str, ...]:

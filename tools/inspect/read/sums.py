@@ -1,0 +1,55 @@
+"""Checksums of a peer's entries, by which `GroupHistory` compares recent pasts without decoding them."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from zlib import crc32
+
+from shardkv.peer.past_format import FOLDER, Kind, checkpoint, pieces_before
+from shardkv.raftlog.codec import dumps_plain, loads_stored, pack_entry
+from shardkv.raftlog.types import Entry
+from shardkv.store.segments import DiskFiles
+from shardkv.tools.inspect.read.directory import OpenPeer, open_peer
+from shardkv.tools.inspect.read.readable import backwards, indexes
+from shardkv.tools.inspect.words import Row
+
+
+def sums(directory: Path, edges: list[int]) -> Row:
+    """{sums}: the CRC of the entries from each index of `edges` to before the next one; null unless the peer has them all."""
+    counts, crcs = [0] * (len(edges) + 1), [0] * (len(edges) + 1)
+    with open_peer(directory) as peer:
+        for index, count, data in _encoded(peer, edges):
+            at = bisect_right(edges, index)
+            counts[at] += count
+            crcs[at] = crc32(data[::-1], crcs[at])  # backwards, so it does not matter where the frames end
+    return {"sums": [crcs[at] if counts[at] == b - a else None for at, (a, b) in enumerate(pairwise(edges), 1)]}
+
+
+def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
+    """(first index, count, CBOR) of entries with no edge between them, the newest first."""
+    with peer.view() as view:
+        assert view.log is not None
+        stored, (low, high) = checkpoint(view.state, view.machine.tables), indexes(view.log)
+
+    def logged(first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
+        found = backwards(peer.log, max(first, low, edges[0]), min(last, high, edges[-1]))
+        return ((one.index, 1, dumps_plain(pack_entry(one))) for one in found if isinstance(one, Entry))
+
+    last = stored.at.index
+    yield from logged(last + 1, high)
+    with suppress(OSError):
+        for piece in pieces_before(DiskFiles(peer.directory / FOLDER), stored):
+            for payload in (payload for kind, payload in reversed(piece.frames) if kind == Kind.ENTRIES):
+                head = max(payload[0] - 0x96, 1)  # the size of the head of an array that is shorter than 65,536
+                count = int.from_bytes(payload[1:head], "big") or payload[0] - 0x80
+                if bisect_right(edges, last - count + 1) == bisect_right(edges, last):
+                    yield last - count + 1, count, payload[head:]
+                else:
+                    yield from ((one[1], 1, dumps_plain(one)) for one in reversed(loads_stored(payload)))
+                if (last := last - count) < edges[0]:
+                    return
+    yield from logged(low, last)
