@@ -52,8 +52,7 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.client.long_waits import LongWaits
+from shardkv.client.group_caller import ATTEMPT_S, LongWaits
 from shardkv.client.router import MEMBERS as MEMBERS_METHOD
 from shardkv.client.router import QUERY as QUERY_METHOD
 from shardkv.client.router import QUERY_FIELDS, Routing, routing_of

@@ -21,7 +21,6 @@ import trio
 
 from shardkv.arguments import deadline_seconds
 from shardkv.client.background import Runner
-from shardkv.client.compare import compared_keys, write_compared
 from shardkv.client.first_attempt import ReadRequest, WriteRequest
 from shardkv.client.group_caller import Begun, after_a_lost_reply
 from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
@@ -150,6 +149,8 @@ class ClientCore:
         try:
             data = encoded(command)
         except Refused:
+            from shardkv.client.compare import compared_keys, write_compared  # commands start faster without it
+
             if not compared_keys(command):
                 raise
             return await write_compared(command, self._get, self._transact, limit, began)

@@ -17,13 +17,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from math import inf
 from random import Random
 from typing import Any, NamedTuple
 
 import trio
 
-from shardkv.client.long_waits import LongWaits
 from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Method
@@ -142,6 +143,39 @@ class Begun(NamedTuple):
     server: str
     began: float
     reply: Callable[[float, bool], Awaitable[Any]]
+
+
+WARN_S = 5.0
+"""A shorter wait is not logged: it may be an election."""
+WARN_AGAIN_S = 60.0
+"""The least time between two warnings of a client."""
+
+repeats_calls = ContextVar("repeats_calls", default=False)
+"""Set in a task that makes its calls again after their deadlines, without an end."""
+
+
+def is_endless() -> bool:
+    """Whether this task waits without a deadline."""
+    return repeats_calls.get() or trio.current_effective_deadline() == inf
+
+
+class LongWaits:
+    """Warns of a client's waits without a deadline, which have no error that could tell the cause. They report where they try
+    again anyway: a timer or a task would change the course of a simulation."""
+
+    def __init__(self) -> None:
+        self._warned_at = -inf
+
+    def warn(self, why: str, refusal: str, since: float = -inf) -> None:
+        """This task has failed `since` then, and tries again. A `refusal` is logged instead of `why`."""
+        now = trio.current_time()
+        if now >= since + WARN_S and now >= self._warned_at + WARN_AGAIN_S and is_endless():
+            import logging  # slow to load, and hardly ever needed
+
+            self._warned_at, logger = now, logging.getLogger("shardkv")
+            # Outages are the usual case in a simulation, so it does not fall back on standard error.
+            if logger.hasHandlers() or not getattr(trio.lowlevel.current_clock(), "is_virtual", False):
+                logger.warning("shardkv: %s, and trying again: %s", "refused" if refusal else "waiting", refusal or why)
 
 
 class GroupCaller:

@@ -36,8 +36,7 @@ import trio
 
 from shardkv import txn
 from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
-from shardkv.client.group_caller import another_format
-from shardkv.client.long_waits import repeats_calls
+from shardkv.client.group_caller import another_format, repeats_calls
 from shardkv.client.loop import soon_here
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime

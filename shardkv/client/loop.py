@@ -117,7 +117,7 @@ class Loop:
     """It starts with the first call, in about a millisecond, and ends with the process."""
 
     def __init__(self) -> None:
-        self._door = ProcessLocal(dict[None, Door], lambda door: door and door[None].leave())
+        self._door = ProcessLocal(dict[None, Door], lambda door: door[None].leave() if door else None)
         """A dictionary, because `setdefault` is one step."""
         self._exiting = ProcessLocal(set[Door])
 

@@ -30,8 +30,15 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Begun, GroupCaller, another_format, next_attempt_s
-from shardkv.client.long_waits import LongWaits, is_endless
+from shardkv.client.group_caller import (
+    ATTEMPT_S,
+    Begun,
+    GroupCaller,
+    LongWaits,
+    another_format,
+    is_endless,
+    next_attempt_s,
+)
 from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable

@@ -23,8 +23,7 @@ from typing import Any, Protocol, Self
 
 import trio
 
-from shardkv.client.group_caller import GroupCaller, another_format
-from shardkv.client.long_waits import repeats_calls
+from shardkv.client.group_caller import GroupCaller, another_format, repeats_calls
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
 from shardkv.codes import Code
