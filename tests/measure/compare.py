@@ -55,7 +55,7 @@ class Turn(NamedTuple):
     callers: int = 1
 
     def rates(self, place: Path, seconds: float) -> list[float]:
-        """Puts and gets per second."""
+        """Puts and gets per second. See `compare_turns`."""
         return list(json.loads(run(place, sys.executable, "-P", TURNS, self.kind, self.where, self.callers, seconds)))
 
 
@@ -140,6 +140,12 @@ def rows(pair: Pair, rounds: list[dict[Turn, list[float]]]) -> Iterator[str]:
         )
 
 
+def slowest_put_row(pair: Pair, rounds: list[dict[Turn, list[float]]]) -> str:
+    """The slowest put of each system in all rounds. It shows whether writers get their turns fairly."""
+    ours, other = (1000 * max(found[turn][2] for found in rounds) for turn in (pair.ours, pair.other))
+    return f"| {pair.title} | slowest put | {ours:,.1f} ms | {pair.beside} | {other:,.1f} ms | | |"
+
+
 def bulk_rows(size: Size, ours: list[Steps], etcd: list[Steps]) -> Iterator[str]:
     """The lines of the table, from the turns of all rounds. A figure that a step does not have leaves its cell empty."""
     forms = {"cpu_s": ".1f", "command_mb": ".0f", "peer_mb": ".0f", "share": ".0%"}
@@ -190,6 +196,8 @@ def compare_calls(place: Path, parts: list[str], rounds: int, seconds: float) ->
                 turns = dict.fromkeys(turn for pair in pairs for turn in (pair.ours, pair.other))
                 found = [{turn: turn.rates(place, seconds) for turn in turns} for _ in range(rounds)]
             print(*(row for pair in pairs for row in rows(pair, found)), sep="\n", flush=True)
+            if part == "shared":
+                print(*(slowest_put_row(pair, found) for pair in pairs), sep="\n", flush=True)
 
 
 def size(text: str) -> Size:

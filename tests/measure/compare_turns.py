@@ -1,6 +1,7 @@
 """One turn of `tests.measure.compare`, in a process of its own: `python compare_turns.py KIND WHERE CALLERS SECONDS`.
 
-Prints the puts and the gets per second as JSON. It uses only what a program would.
+Prints the puts and the gets per second as JSON; after them, a turn without tasks has its slowest put, in seconds.
+It uses only what a program would.
 """
 
 import asyncio
@@ -30,12 +31,17 @@ Caller = Callable[[], Awaitable[None]]
 Together = Callable[[Caller, int], Awaitable[None]]
 
 
-def rate(call: Call, seconds: float) -> float:
-    done, began = 0, perf_counter()
-    while perf_counter() < began + seconds:
+def rate(call: Call, seconds: float) -> tuple[float, float]:
+    """Calls per second, and the seconds of the slowest."""
+    done, slowest_s = 0, 0.0
+    began = last = perf_counter()
+    while last < began + seconds:
         call(random.choice(KEYS))
         done += 1
-    return done / (perf_counter() - began)
+        if (now := perf_counter()) - last > slowest_s:
+            slowest_s = now - last
+        last = now
+    return done / (last - began), slowest_s
 
 
 async def rate_of_tasks(call: Call, callers: int, seconds: float, together: Together) -> float:
@@ -100,17 +106,19 @@ def one_by_one(put: Call, get: Call, seconds: float, start: Start = int) -> list
     for call, its_seconds in ((put, seconds / 20), (get, seconds / 20), (put, seconds), (get, seconds)):
         start()
         rates.append(rate(call, its_seconds))
-    return rates[2:]
+    (puts, slowest_put_s), (gets, _) = rates[2:]
+    return [puts, gets, slowest_put_s]
 
 
 def in_processes(turn: Callable[..., list[float]], where: str, callers: int, seconds: float) -> list[float]:
-    """The sums of the rates of `callers` processes that all put, and then all get."""
+    """The sums of the rates of `callers` processes that all put, and then all get, and the slowest put of any."""
     turn(where, 1, 0.001)  # creates the files
     context = multiprocessing.get_context("spawn")
     with context.Manager() as manager, context.Pool(callers) as pool:
         start = manager.Barrier(callers, timeout=120).wait
         found = pool.starmap(turn, [(where, 1, seconds, start)] * callers, chunksize=1)
-    return [sum(rates) for rates in zip(*found, strict=True)]
+    puts, gets, slowest = zip(*found, strict=True)
+    return [sum(puts), sum(gets), max(slowest)]
 
 
 def in_thread(where: str, callers: int, seconds: float) -> list[float]:

@@ -110,7 +110,8 @@ class Table(NamedTuple):
 
 MEASURE = "python -m tests.measure."
 TABLES = {
-    "python": Table(f"{MEASURE}compare --only cluster --only folder --only shared --rounds 3 --seconds 1"),
+    "python": Table(f"{MEASURE}compare --only cluster --only folder --rounds 3 --seconds 1"),
+    "shared": Table(f"{MEASURE}compare --only shared --rounds 3 --seconds 1"),
     "bulk": Table(f"{MEASURE}compare --only bulk --clients --rounds 2 --seconds 1"),
     "servers": Table(
         "shardkv bench kv --against etcd --operations put,get --clients 1,64,512 --rounds 3 --seconds 1 --json", servers

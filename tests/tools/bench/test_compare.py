@@ -5,7 +5,8 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.measure.compare import Pair, Size, Turn, bulk_rows, main, rows
+from tests.measure import compare_turns
+from tests.measure.compare import Pair, Size, Turn, bulk_rows, main, rows, slowest_put_row
 
 
 def test_a_ratio_is_the_median_of_the_ratios_of_the_rounds():
@@ -15,6 +16,16 @@ def test_a_ratio_is_the_median_of_the_ratios_of_the_rounds():
         "| a folder | put | 30 | SQLite | 60 | 1.00 | 0.50 to 4.00 |",
         "| a folder | get | 1 | SQLite | 4 | 0.25 | 0.25 to 0.25 |",
     ]
+
+
+def test_the_slowest_put_is_that_of_all_rounds_and_no_get_or_warm_up_counts(monkeypatch):
+    now, puts = [0], iter([50, 1, 7, 12])
+    monkeypatch.setattr(compare_turns, "perf_counter", lambda: now[-1])
+    ours = compare_turns.one_by_one(lambda _: now.append(now[-1] + next(puts)), lambda _: now.append(now[-1] + 40), 20)
+    assert ours == [3 / 20, 1 / 40, 12]
+    pair = Pair("four", Turn("ours", ""), "SQLite", Turn("other", ""))
+    rounds = [{pair.ours: ours, pair.other: [1, 1, 0.002]}, {pair.ours: [1, 1, 3], pair.other: [1, 1, 0.0035]}]
+    assert slowest_put_row(pair, rounds) == "| four | slowest put | 12,000.0 ms | SQLite | 3.5 ms | | |"
 
 
 @pytest.mark.system
@@ -28,8 +39,9 @@ def test_each_part_is_measured_and_leaves_nothing(tmp_path, capsys, part, count)
     if part == "shared" and find_spec("diskcache") is None:
         pytest.skip("diskcache is not installed: `make compare` installs it")
     main(["--only", part, "--rounds", "1", "--seconds", "0.1", "--dir", str(tmp_path)])
-    table = [line.split("|") for line in capsys.readouterr().out.splitlines() if "| put |" in line or "| get |" in line]
-    assert len(table) == count
+    printed = capsys.readouterr().out
+    table = [line.split("|") for line in printed.splitlines() if "| put |" in line or "| get |" in line]
+    assert len(table) == count and printed.count("| slowest put |") == (3 if part == "shared" else 0)
     assert all(int(row[column].replace(",", "")) > 0 for row in table for column in (3, 5))
     assert not list(tmp_path.iterdir())
 
