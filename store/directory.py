@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from zlib import crc32
 
 from shardkv.store.engine import CannotOpen
 from shardkv.store.process_local import ProcessLocal
@@ -69,8 +70,7 @@ def take_ownership(path: Path) -> int:
         _lock(owner)
         if not os.path.samestat(os.fstat(owner), (path / OWNER_FILE).stat()):  # it may have waited for a migration
             raise CannotOpen(f"{path} was replaced while this process waited for it: start again")
-        os.ftruncate(owner, 0)
-        os.write(owner, b"%d\n" % os.getpid())
+        os.ftruncate(owner, os.write(owner, b"%d\n" % os.getpid()))  # in this order it works on a full disk
     except BlockingIOError:
         in_use = _in_use(path, owner)
         os.close(owner)
@@ -146,22 +146,49 @@ def end_ownership(owner: int) -> None:
         os.close(owner)
 
 
-def hold_lmdb_locks(path: Path, until: ExitStack) -> None:
-    """Double LMDB's two locks on its lock file. Call it after the first read transaction, which takes the second one, and
-    close `until` after the database. Raises `OSError`.
+def hold_lmdb_locks(path: Path, until: ExitStack, *shared: int) -> None:
+    """Double LMDB's two locks on its lock file, and `_claim` the files. Call it after the first read transaction, which takes
+    the second lock, and close `until` after the database. `shared` is a sharer's owner.lock. Raises `OSError`, `CannotOpen`.
 
     The lock on byte 0 says that the file is in use. Without it, the next reader fills the file anew, and the writer may count
     its commits from 0 again. The lock on the byte of a process id says that this process lives. Without it, others may strike
     off its readers, whose pages are then reused. Both are POSIX locks, which a process loses when it closes *any* descriptor
     of the file, as a copy of the folder does. Linux also has locks that belong to one descriptor, and LMDB respects those."""
     if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
-        handle = os.open(path / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
-        _owned().add(handle)
-        until.callback(end_ownership, handle)
-        until.callback(lock_range, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
+        handle, data = _for_locks(path / LOCK_FILE, until), _for_locks(path / DATA_FILE, until)
         for byte in (0, os.getpid()):
             fcntl.lockf(handle, fcntl.LOCK_SH, 1, byte)  # an exclusive lock of LMDB would keep out even this process
             lock_range(handle, fcntl.F_RDLCK, byte, 1)
+        _claim(path, data, handle, *shared)
+
+
+def _for_locks(file: Path, until: ExitStack) -> int:
+    handle = owned(os.open(file, os.O_RDONLY | os.O_CLOEXEC))
+    until.callback(end_ownership, handle)
+    until.callback(lock_range, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
+    return handle
+
+
+_CLAIMS = 1 << 33
+"""The bytes from here to twice as far are for `_claim`."""
+
+
+def places_of(path: Path) -> list[str]:
+    """A database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
+    return [str(path / name) for name in ("", DATA_FILE, LOCK_FILE, OWNER_FILE)]
+
+
+def _claim(path: Path, *handles: int) -> None:
+    """In each file, lock a byte that stands for the inodes of all `places_of`. Whoever has locked another one uses that file
+    with other files: some were deleted or replaced since. Each locks before it looks, so two never miss each other."""
+    byte = _CLAIMS + 1 + crc32(repr([Path(place).stat().st_ino for place in places_of(path)]).encode())
+    for handle in handles:
+        lock_range(handle, fcntl.F_RDLCK, byte, 1)
+        if locked_by_others(handle, _CLAIMS, byte - _CLAIMS) or locked_by_others(handle, byte + 1, 2 * _CLAIMS - byte):
+            raise CannotOpen(
+                f"{path} is in use by another process, and some of its files were deleted or replaced since that one "
+                "opened it: try again in a second, or stop that process"
+            )
 
 
 def lock_range(handle: int, kind: int, start: int, length: int) -> None:
@@ -263,6 +290,21 @@ def _give_away(path: Path, like: Path | None) -> None:
             os.chown(path.name, model.st_uid, model.st_gid, dir_fd=handle, follow_symlinks=False)
     finally:
         os.close(handle)
+
+
+def whose(error: BaseException | None) -> str:
+    """An ending for the message of this error, if the cause is that a file belongs to another user. Otherwise empty."""
+    if isinstance(error, PermissionError) and error.filename:
+        file = Path(error.filename)
+        for place in (file, *file.parents):
+            with suppress(OSError):
+                if (user := place.stat().st_uid) == os.geteuid():
+                    break
+                name = f"number {user}"
+                with suppress(KeyError):
+                    name = place.owner()
+                return f"; {place} belongs to the Unix user {name}, and a store is for one user: run this as its user"
+    return ""
 
 
 LEFTOVERS = (

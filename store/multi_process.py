@@ -29,6 +29,7 @@ from shardkv.store import inherited
 from shardkv.store.data_file import FAILED_FILE, failed_commit, read_file_sizes
 from shardkv.store.directory import (
     _RANGE,
+    LOCK_FILE,
     SHARERS,
     end_ownership,
     has_sharers,
@@ -36,6 +37,7 @@ from shardkv.store.directory import (
     locked_by_others,
     owned,
     share_ownership,
+    whose,
 )
 from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _opening
@@ -50,7 +52,7 @@ READER_CHECK_WRITES = 64
 ASK_S = 0.05
 """How often an opener that waits asks whether it is still wanted."""
 
-_PID_BYTES, _SCRATCH = 20, 512
+_PID_BYTES, _SCRATCH, _READER_BYTES = 20, 512, 64
 _REMOTE = (
     "nfs",
     "cifs",
@@ -79,7 +81,7 @@ def why_not_shareable(path: Path) -> str:
         _system()
         kind = _file_system(next(place for place in (path, *path.parents) if place.exists()))
     except OSError as error:
-        return f"{error.filename} cannot be read"
+        return f"{error.filename} cannot be read{whose(error)}"
     return f"it needs a local file system, and this one is {kind}" if kind.startswith(_REMOTE) else ""
 
 
@@ -193,12 +195,15 @@ class MultiProcessEngine(LmdbEngine):
             # py-lmdb takes the mutex of LMDB's table of readers while holding the GIL. A process that was stopped with that
             # mutex would freeze all others. A spare transaction keeps its slot, so the usual read does not need the mutex.
             map_bytes = _agreed_map_bytes(path, owner, is_first)
+            with suppress(OSError), (path / LOCK_FILE).open("r+b") as table:
+                # LMDB writes it through a map. On a full disk, the first use of a page without space would kill the process.
+                os.posix_fallocate(table.fileno(), 0, _READER_BYTES * (MAX_READERS + 2))
             env = _open_env(path, len(tables), map_bytes, create=False, readers=MAX_READERS, spare=1)
             inherited.pin(env, locks)
             undo.callback(env.close)
             env.reader_check()
             env.begin().abort()
-            hold_lmdb_locks(path, locks)
+            hold_lmdb_locks(path, locks, owner)
             engine = cls(path, env, tables, locks, owner)
             with engine.read() as txn:
                 check_stamp(expected, read_stamp(txn, str(path)), str(path))
@@ -275,17 +280,26 @@ class MultiProcessEngine(LmdbEngine):
                 raise
             raise StoreError(f"{self.path}: {error}") from error
 
-    def write_scratch(self, at: int, data: bytes) -> None:
-        """The caller holds the write lock. Raises `OSError`."""
-        while data:
-            written = os.pwrite(self.owner, data, _SCRATCH + at)
-            at, data = at + written, data[written:]
+    def write_scratch(self, at: int, data: bytes) -> bool:
+        """The caller holds the write lock. False if the disk is full; a part may be written. Raises `OSError`."""
+        try:
+            while data:
+                written = os.pwrite(self.owner, data, _SCRATCH + at)
+                at, data = at + written, data[written:]
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+        return not data
+
+    def cut_scratch(self, length: int) -> None:
+        """Drop all after these bytes. The caller holds the write lock. Raises `OSError`."""
+        os.ftruncate(self.owner, _SCRATCH + length)
 
 
 def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
     """The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""
     if is_first:
-        os.ftruncate(owner, 0)
+        os.ftruncate(owner, _PID_BYTES)  # it keeps its first block, which a full disk would not give back
         choices = {"system": _system(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
         os.pwrite(owner, json.dumps(choices).encode().ljust(_SCRATCH - _PID_BYTES), _PID_BYTES)
     try:

@@ -24,7 +24,7 @@ import lmdb
 from shardkv.store.data_file import note_failure
 from shardkv.store.engine import MAX_KEY_BYTES, CommitFailed, EngineInfo, NumberedReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import DurableStep, Failpoint
-from shardkv.store.lmdb_engine import LmdbEngine, _words
+from shardkv.store.lmdb_engine import LmdbEngine, _words, _WriteTxn
 from shardkv.store.records import open_record, seal
 
 _TXN: Any = lmdb.Transaction
@@ -47,13 +47,15 @@ class Draft:
     """Writes that wait in memory, above one commit. It has `get`, `put` and `delete` of a `WriteTxn`. Call `end` before
     the commit, and also if there is none."""
 
-    __slots__ = ("_dbs", "_txn", "_writes", "end", "number", "turn")
+    __slots__ = ("_dbs", "_txn", "_writes", "end", "new_bytes", "number", "turn")
 
     def __init__(self, turn: _Turn, txn: Any, dbs: dict[str, Any]) -> None:
         self.turn = turn
         self.number: int = txn.id() + 1
         """That of its commit."""
         self.end: Callable[[], None] = txn.abort
+        self.new_bytes = 0
+        """At most so many bytes are added, if each change takes a page."""
         self._txn = txn
         self._dbs = dbs
         self._writes: dict[tuple[str, bytes], bytes | None] = {}
@@ -72,10 +74,18 @@ class Draft:
         """See `WriteTxn.put`."""
         assert 0 < len(key) <= MAX_KEY_BYTES, "the caller has checked the key"
         self._writes[table, key] = payload
+        self.new_bytes += len(payload) + _PAGE_BYTES
 
     def delete(self, table: str, key: bytes) -> None:
         """Delete a key, if it exists."""
         self._writes[table, key] = None
+        self.new_bytes += _PAGE_BYTES
+
+    def estimate(self) -> WriteTxn:
+        """What `Reserve.lacks` needs to know of it."""
+        txn = _WriteTxn(None, {})
+        txn.changes, txn.new_bytes = len(self._writes), self.new_bytes
+        return txn
 
     def calls(self, txns: Iterator[Any]) -> list[Iterator[Any]]:
         """Iterators that make the writes when they are read, one each, in the next of `txns`."""
@@ -88,6 +98,7 @@ class Draft:
         ]
 
 
+_PAGE_BYTES = 4096
 _PLAINLY = ((True,), (True,), (False,))
 """LMDB's defaults for `dupdata`, `overwrite` and `append`. `map` cannot name an argument."""
 
@@ -181,7 +192,7 @@ class SharedEngine:
         the turn, that could cut off what a later commit has added."""
         try:
             return bool(self._engine._missing_length())
-        except (lmdb.Error, OSError) as error:
+        except (StoreError, OSError) as error:
             if isinstance(error, OSError) and error.errno is None:  # the `TimeoutError` of a signal handler
                 raise
             return False

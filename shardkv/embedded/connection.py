@@ -136,8 +136,8 @@ class Connection(InProcess):
             server.calls.discard(call)
         if call.body is None:
             raise (Maybe if method == Method.WRITE else Refused)(server.over or _CLOSED)
-        if server.shortage and call.body == _NO_SPACE:
-            raise Unavailable(f"{self._folder} is {server.shortage}")
+        if self._store.shortage and call.body == _NO_SPACE:
+            raise Unavailable(f"{self._folder} is {self._store.shortage}")
         return call.body
 
     def _check(self) -> None:
@@ -192,7 +192,7 @@ class Connection(InProcess):
         if isinstance(outcome, Exception):
             raise Maybe(f"{outcome}; open the folder again") from outcome
         if outcome is not None:
-            return outcome
+            return outcome or None
         loop.end_a_daemon()
         if self._is_closed or self._server.over:
             raise Maybe(self._server.over or _CLOSED)

@@ -5,10 +5,12 @@ Only shardkv's own threads call this module, so it may use locks (see the rule o
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from operator import attrgetter
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -17,22 +19,24 @@ from shardkv.embedded.forks import no_fork
 from shardkv.embedded.kvsrv_direct import Common
 from shardkv.embedded.kvsrv_shared import SharedCommon
 from shardkv.errors import Unavailable
+from shardkv.store.directory import places_of
 from shardkv.store.multi_process import ASK_S, MultiProcessEngine, write_lock
 from shardkv.store.process_local import ProcessLocal
 
 _Identity = tuple[int, int]
+_identity_in: Callable[[os.stat_result], _Identity] = attrgetter("st_dev", "st_ino")
 
 
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _identity(path: Path) -> _Identity | None:
+def _identity(path: str | Path) -> _Identity | None:
+    """None if there is nothing. Raises `OSError`."""
     try:
-        found = path.stat()
-    except OSError:
+        return _identity_in(Path(path).stat())
+    except (FileNotFoundError, NotADirectoryError):
         return None
-    return found.st_dev, found.st_ino
 
 
 class _Registry:
@@ -54,21 +58,22 @@ class Database:
         self.folder = folder
         self.common = common
         self.users = 1
-        self.identity = _identity(folder / STATE)
+        self._places = places_of(folder / STATE)
+        self.identities = list(map(_identity, self._places))
         self._closing = threading.Lock()
 
     def is_gone(self) -> bool:
-        """Whether its directory was deleted, moved or replaced. The open files still work, but nobody else sees them."""
+        """Whether its directory or one of its files was deleted, moved or replaced. The open files still work, but nobody
+        else sees them."""
         try:
-            found = self.common.engine.path.stat()
+            return list(map(_identity_in, map(os.stat, self._places))) != self.identities
         except OSError as error:
             if error.errno is None:  # the `TimeoutError` of a signal handler
                 raise
             return isinstance(error, FileNotFoundError | NotADirectoryError)
-        return (found.st_dev, found.st_ino) != self.identity
 
     def is_usable(self) -> bool:
-        """False after a failed commit, and if its directory was deleted or replaced."""
+        """False after a failed commit, and if it `is_gone`."""
         return not self.common.engine._over and not self.is_gone()
 
     def release(self) -> None:
@@ -104,11 +109,17 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
                 raise Unavailable(f"{folder} is still being opened")
         turn.callback(opening.release)
         for known in _registry().databases.copy():
-            if known.identity == identity or known.folder == folder:
+            if known.identities[0] == identity or known.folder == folder:
                 if known.is_usable() and _use(known, shared):
                     return known
                 known.close()
-        database = Database(folder, _open(folder, shared, now, keep_waiting))
+        while True:  # again if a file was replaced meanwhile, also by shrinking: LMDB may have opened either one
+            before = list(map(_identity, places_of(folder / STATE)))
+            database = Database(folder, _open(folder, shared, now, keep_waiting))
+            if all(new and old in (new, None) for old, new in zip(before, database.identities, strict=True)):
+                break
+            with no_fork():
+                database.common.writable.close()
         with _registry().lock:
             _registry().databases.append(database)
         return database

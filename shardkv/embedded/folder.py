@@ -13,7 +13,7 @@ from shardkv.peer.disk import open_shrunk
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.storage import format_of, mark_level
-from shardkv.store.directory import names_in_use
+from shardkv.store.directory import names_in_use, whose
 from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -33,11 +33,16 @@ def is_store(folder: Path) -> bool:
 
 def check_place(folder: Path) -> None:
     """Raise `Refused` if this is the place of something else."""
-    if not folder.exists():
-        return
-    if not folder.is_dir():
-        raise Refused(f"{folder} is a file: give the name of a folder")
-    names = {name for name in names_in_use(folder) if not name.startswith(".")}
+    try:
+        if not folder.exists():
+            return
+        if not folder.is_dir():
+            raise Refused(f"{folder} is a file: give the name of a folder")
+        names = {name for name in names_in_use(folder) if not name.startswith(".")}
+    except PermissionError as denied:
+        if cause := whose(denied):
+            raise PermissionError(denied.errno, f"{denied.strerror}{cause}") from denied
+        raise
     if MANIFEST_FILE in names:
         raise Refused(f"{folder} belongs to a cluster: use shardkv.connect")
     if {"log", STATE} <= names:
@@ -57,7 +62,9 @@ def as_client_errors() -> Iterator[None]:
     except FormatMismatch as other:
         raise Refused(str(other)) from other
     except (StoreError, OSError) as problem:
-        raise Unavailable(str(problem)) from problem
+        raise Unavailable(
+            f"{problem}{whose(problem if isinstance(problem, OSError) else problem.__cause__)}"
+        ) from problem
 
 
 def open_folder(folder: Path) -> LmdbEngine:

@@ -17,7 +17,8 @@ from shardkv.store.writer import _Job
 
 
 class Handoff:
-    """One write. If the writer claims it, `outcome` gets the reply or the error of the commit."""
+    """One write. If the writer claims it, `outcome` gets the reply or the error of the commit. An empty reply means that
+    nothing has happened, and the caller must send a request."""
 
     __slots__ = ("_claims", "command", "outcome")
 

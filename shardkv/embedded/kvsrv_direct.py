@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sized
 from struct import Struct
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from shardkv.client.loop import soon_here
 from shardkv.codes import Code
@@ -18,21 +18,26 @@ from shardkv.machine import reasons, versioned
 from shardkv.machine.kv_machine import DUE, KvMachine
 from shardkv.machine.shards import State, scope_of
 from shardkv.machine.watches import RecentKeys, Watchers
-from shardkv.peer.kvsrv import WRITE, KvServer
+from shardkv.peer.kvsrv import WRITE, Item, KvServer
 from shardkv.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.group_clock import WITH_A_COMMIT, GroupClock
-from shardkv.raftlog.machine import Alarm, plain
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack
+from shardkv.raftlog.machine import Alarm, AppliedAt, plain
 from shardkv.raftlog.storage import read_clock, write_clock
 from shardkv.replies import Versioned
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.reserve import Reserve
+from shardkv.store.space import SpaceMonitor, shortage
 from shardkv.store.turns import IN_C, SharedEngine
-from shardkv.store.writer import CLOSE_S, ThreadWriter
+from shardkv.store.writer import CLOSE_S, ThreadWriter, _Job, _NoSpace
 
 CLOSING_EXPIRES = 32
 """A folder that has expired rows applies this many EXPIREs when it is closed. It may never be open for long."""
+RESERVE_BYTES = 2 << 20
+"""See `shardkv.store.reserve`. Its second half is for deletes."""
 
+_SMALL_BYTES = 64 << 10
 _EXPIRE = encode_command(Expire())
 _version_in = Struct(">Q").unpack_from
 _new = tuple.__new__  # `Versioned(...)` is a call of Python code
@@ -42,6 +47,13 @@ _Changes = list[tuple[int, bytes]]
 
 class EmbeddedWriter(ThreadWriter):
     """A writer whose engine other threads write, too."""
+
+    def _do(self, job: _Job) -> Any:
+        """None if the job has found no space. It does not wait: that would keep the write lock, and no log binds it."""
+        try:
+            return super()._do(job)
+        except _NoSpace:
+            return None
 
     def _report(self) -> None:
         """Another thread may have fenced the engine. That error would end the event loop, which is not this store's own."""
@@ -68,6 +80,16 @@ class Common:
         self.clock.begin(record.time_ms, ())
         self.recent = {0: RecentKeys(scope_of(0, record), record.changes)}
         self.servers: set[DirectKvServer] = set()
+        self._reserve: Reserve | None = None
+        self.safe_bytes = 0
+        """While the file is shorter, a small commit fits into the reserve."""
+
+    def lacks(self, txn: WriteTxn, grows: bool) -> int:
+        """How many bytes of the disk must be freed before this may commit. The first call allocates the reserve."""
+        reserve = self._reserve = self._reserve or Reserve(self.engine, RESERVE_BYTES)
+        lacks_bytes = reserve.lacks(txn)
+        self.safe_bytes = reserve._allocated - RESERVE_BYTES * 7 // 8
+        return lacks_bytes or (reserve.missing() if grows and reserve._low else 0)
 
     def fail(self, why: str) -> None:
         """End all servers."""
@@ -94,6 +116,8 @@ class DirectKvServer(KvServer):
         self._requests = requests
         self._soon = soon_here()
         self._is_told = self._alarm_is_stale = False
+        self.shortage = ""
+        """What was last short, the disk or the map, and what helps."""
         self._thread_writer = self._writer_kind(common.writable, on_fatal, name="shardkv folder")
         try:
             super().__init__(machine, self._thread_writer, common.wall_ms, level, common.now)
@@ -111,6 +135,26 @@ class DirectKvServer(KvServer):
 
     def _is_due(self) -> bool:
         return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
+
+    def _store_time(self, slack: Slack) -> None:
+        """An idle store makes no commit for that, unless the wall clock was set."""
+        if self._alarm is not None and (stored := self._to_store(ALONE if slack is ALONE_IF_AWAITED else slack)):
+            lacks = self._common.lacks
+            self.writer.submit(
+                lambda txn: write_clock(txn, None if lacks(txn, False) else stored), lambda _: None, WRITE
+            )
+
+    def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
+        before = self._common.recent[0].last
+        found = super()._apply(txn, batch, at)
+        if self._common.lacks(txn, True):
+            grows = any(self.machine.grows(operation.command) for operation, _ in batch)
+            if lacks_bytes := self._common.lacks(txn, grows):
+                self._common.recent[0].forget_after(before)
+                space = SpaceMonitor(self._engine, self._engine.path).look()
+                self.shortage = shortage([space], 0 if grows and space.alarm else lacks_bytes)
+                raise _NoSpace
+        return found
 
     def close(self) -> None:
         """See `KvServer.close`. The EXPIREs that wait are still committed, and some more."""
@@ -162,13 +206,16 @@ class DirectKvServer(KvServer):
                 # The loop begins a commit before it empties the queue, so no earlier write is missed.
                 if self._queue or self._committing or self._closed or self.no_space:
                     return None
-                txn = cast("WriteTxn", draft)  # the commands of clients scan nothing
+                txn: Any = draft  # the commands of clients scan nothing
                 record = self.machine.record(txn, 0)
                 contents = versioned.Contents(0, record)
                 reply = versioned.APPLY[type(command)](txn, contents, command, now_ms + record.ahead_ms)
                 self.machine.put_record(txn, 0, contents.record())
                 stored = self._clock.due(WITH_A_COMMIT)
                 write_clock(txn, stored)
+                is_safe = draft.new_bytes < _SMALL_BYTES and self._engine._size_bytes < self._common.safe_bytes
+                if not is_safe and self._common.lacks(draft.estimate(), True):
+                    return None
             finally:
                 draft.end()
         except StoreError:
@@ -207,7 +254,7 @@ class DirectKvServer(KvServer):
             expiry_ms = max(contents.next_expiry_ms - contents.ahead_ms, self.machine._expire_after_ms)
             if (alarm := self._alarm) is not None and alarm.time_ms <= expiry_ms:
                 expiry_ms = None
-        short = self._shared.is_short()
+        short = self._common.writable is self._shared and self._shared.is_short()
         if self._requests or expiry_ms is not None or short or len(self._common.servers) > 1:
             self._soon(self._hear, changes, expiry_ms, short)
 

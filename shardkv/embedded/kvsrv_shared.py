@@ -8,6 +8,10 @@ The processes keep two things in the engine's scratch space, and change them onl
   only at the slots of committed changes. If a writer dies in between, the next one fills the same slots.
 
 Nobody is told of another process's commit. A server polls for it, and does so often only while a watch or a lock waits.
+
+**The rule**: a process takes the write lock only for one of its own calls. In the background, its writer thread could hold
+the lock while it waits for the GIL, and so stop all processes. So expired keys are removed just before a write, or when a
+read or a watch needs that.
 """
 
 from __future__ import annotations
@@ -22,25 +26,26 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.embedded.handoffs import Handoff, HandoffWriter
-from shardkv.embedded.kvsrv_direct import Common, DirectKvServer
+from shardkv.embedded.kvsrv_direct import _EXPIRE, Common, DirectKvServer
 from shardkv.limits import MAX_KEY_BYTES
 from shardkv.machine import reasons, versioned
-from shardkv.machine.watches import RECENT_KEYS, RecentKeys
+from shardkv.machine.watches import RECENT_KEYS, RecentKeys, Watch
 from shardkv.peer.kvsrv import WRITE, Item
 from shardkv.protocol import KeyCommand, Transact
-from shardkv.raftlog.group_clock import WITH_A_COMMIT, GroupClock
-from shardkv.raftlog.machine import Alarm, AppliedAt, NotLeader, Unknown
+from shardkv.raftlog.group_clock import ALONE, WITH_A_COMMIT, GroupClock
+from shardkv.raftlog.machine import Alarm, Applied, AppliedAt, NotLeader, Operation, OperationOutcome, Unknown, plain
 from shardkv.raftlog.storage import write_clock
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.store.records import OVERHEAD_BYTES, open_record, seal, u16, u64
+from shardkv.store.writer import _NoSpace
 
 T = TypeVar("T")
 
 POLL_S = 0.02
 """How often a server looks for commits of other processes while a watch or a lock waits."""
 IDLE_POLL_S = 1.0
-"""How often it looks otherwise. It may have to remove the expired keys of a process that has ended."""
+"""How often it looks otherwise. Its next write may have to remove the expired keys of another process."""
 BLOCKED_S = 0.5
 """A server that closes does not wait for a commit that has waited this long for the write lock."""
 
@@ -64,8 +69,8 @@ class SharedClock(GroupClock):
             self._publish()
         super().__init__(boot_s, wall_ms, own._stored)
 
-    def _publish(self) -> None:
-        self._engine.write_scratch(0, seal("clock", b"", _TIME.pack(*self._own._known)))
+    def _publish(self) -> bool:
+        return self._engine.write_scratch(0, seal("clock", b"", _TIME.pack(*self._own._known)))
 
     def _published(self) -> tuple[float, float]:
         for _ in range(1000):  # a concurrent write can tear a read
@@ -88,8 +93,7 @@ class SharedClock(GroupClock):
         """The time of a commit. The caller holds the write lock."""
         self._own._known = self._published()
         time_ms = self._own.time_ms()
-        self._publish()
-        return time_ms
+        return time_ms if self._publish() else self.followed_ms()
 
 
 class SharedCommon(Common):
@@ -114,8 +118,13 @@ class SharedCommon(Common):
         first = recent.last - len(keys) + 1
         slots = [(u16(len(key)) + seal("ring", u64(n), key)).ljust(_SLOT_BYTES) for n, key in enumerate(keys, first)]
         start = first % RECENT_KEYS
-        self.engine.write_scratch(_RING + start * _SLOT_BYTES, b"".join(slots[: RECENT_KEYS - start]))
-        self.engine.write_scratch(_RING, b"".join(slots[RECENT_KEYS - start :]))
+        if not (
+            self.engine.write_scratch(_RING + start * _SLOT_BYTES, b"".join(slots[: RECENT_KEYS - start]))
+            and self.engine.write_scratch(_RING, b"".join(slots[RECENT_KEYS - start :]))
+        ):
+            self.engine.cut_scratch(
+                _RING
+            )  # a slot may have the key of a dead writer. Watches now read their keys again
 
     def catch_up(self, upto: int) -> None:
         """Learn the keys of the committed changes up to number `upto`, as far as the ring still has them."""
@@ -154,8 +163,11 @@ class SharedKvServer(DirectKvServer):
         """See `DirectKvServer`."""
         self._was_read = trio.Event()
         """A request reads before it begins to wait."""
-        self._has_left = False
+        self._has_left = self._has_written = self._is_cleaning = False
+        self._unwatched: tuple[frozenset[Watch], int, int, int] = frozenset(), 0, 0, 0
+        """These watches need no expiry up to the first time in this commit, and up to the second time in any later one."""
         super().__init__(*args)
+        self._needs_cleanup = self._is_due()
         self._thread_writer.commit_handoffs = self._commit_handoffs
 
     def write(self, command: KeyCommand) -> None:
@@ -166,10 +178,53 @@ class SharedKvServer(DirectKvServer):
         command = handoff.command
         if type(command) is Transact and (self.machine._debt.has_backlog or not self._takes(command)):
             return False
-        if self._queue or self._committing or self._closed or self.no_space:
+        if self._queue or self._committing or self._closed or self.no_space or self._needs_cleanup:
             return False
+        self._has_written = True
         self._thread_writer.inbox.put(handoff)
         return True
+
+    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
+        """See `KvServer.submit`. A write that is refused for lack of space cleans up, too."""
+        if operation.command != _EXPIRE:
+            self._has_written = True
+            if self._needs_cleanup:
+                self.clean_up()
+        super().submit(operation, done)
+
+    def clean_up(self) -> None:
+        """Remove all keys whose time has come."""
+
+        def done(outcome: OperationOutcome) -> None:
+            self._is_cleaning = False
+            if isinstance(outcome, Applied) and self.machine._debt.has_backlog:
+                self.clean_up()
+
+        self._needs_cleanup = False
+        if not self._is_cleaning:
+            self._is_cleaning = True
+            self.submit(plain(_EXPIRE), done)
+
+    def _is_expiry_watched(self) -> bool:
+        """Whether a watch or a lock waits for a key whose time has come. Other keys may stay long: each is read once."""
+        if not (self.watchers and (watches := frozenset(self.watchers.waiting))):
+            return False
+        keys, prefixes = {w.prefix for w in watches if w.exact}, tuple(w.prefix for w in watches if not w.exact)
+        with self._engine.read() as txn:
+            record = self.machine.record(txn, 0)
+            now_ms, (known, txnid, then_ms, sure_ms) = self.time_ms() + record.ahead_ms, self._unwatched
+            start_ms = 0 if not watches <= known else then_ms if txnid == txn.txnid else sure_ms
+            for name, _ in txn.scan(versioned.EXPIRY, self._scope + u64(start_ms), self._scope + u64(now_ms + 1)):
+                if (key := name[versioned.SCOPE_BYTES + 8 :]) in keys or key.startswith(prefixes):
+                    return True
+            self._unwatched = watches, txn.txnid, now_ms, min(now_ms, record.time_ms)
+        return False
+
+    def close(self) -> None:
+        """See `DirectKvServer.close`. One that has only read commits nothing."""
+        if not self._has_written:
+            self._alarm = None
+        super().close()
 
     def _commit_handoffs(self, waiting: list[Handoff]) -> None:
         claimed: list[Handoff] = []
@@ -186,11 +241,17 @@ class SharedKvServer(DirectKvServer):
                 replies = [versioned.APPLY[type(one.command)](txn, contents, one.command, now_ms) for one in claimed]
                 self.machine.put_record(txn, 0, contents.record())
                 write_clock(txn, self._clock.to_store(WITH_A_COMMIT))
+                if self._common.lacks(txn, True):
+                    contents.recent.forget_after(record.changes)
+                    raise _NoSpace
                 self._common.publish(record.changes)
                 keys = contents.recent.newest(contents.changes - record.changes)
                 WRITE.commit.reach()
             WRITE.done.reach()
             self._announce(list(enumerate(keys, contents.changes - len(keys) + 1)), contents)
+        except _NoSpace:
+            for one in claimed:
+                one.outcome.put([])
         except Exception as failure:  # noqa: BLE001  # tidy: whatever stops a commit is fatal to the store
             self._engine.fence()
             self._soon(self._on_fatal, failure)
@@ -230,8 +291,8 @@ class SharedKvServer(DirectKvServer):
         self._was_read.set()
         super().when_readable(caught_up, done, **options)
 
-    async def poll(self) -> None:
-        """Notice the commits of other processes, forever."""
+    async def follow_alarms(self) -> None:
+        """Notice the commits of other processes, and the keys whose time has come, forever."""
         seen = 0
         while True:
             if not (self.watchers and self.watchers.waiting):
@@ -242,6 +303,11 @@ class SharedKvServer(DirectKvServer):
             if (last := self._engine.last_txnid()) != seen:
                 seen = last
                 self.refresh()
+            if self._has_written and not self._committing:
+                self._store_time(ALONE)
+            self._needs_cleanup = not self._is_cleaning and self._is_due()
+            if self._needs_cleanup and self._is_expiry_watched():
+                self.clean_up()
 
     def waited_s(self) -> float:
         """See `MultiProcessEngine.waited_s`."""

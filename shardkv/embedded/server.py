@@ -23,35 +23,42 @@ from shardkv.codes import MAX_REASON_CHARS, Code, error
 from shardkv.embedded.database import Database, acquire
 from shardkv.embedded.folder import LEVEL, STATE, as_client_errors
 from shardkv.embedded.kvsrv_direct import DirectKvServer
-from shardkv.embedded.kvsrv_shared import SharedCommon, SharedKvServer
+from shardkv.embedded.kvsrv_shared import SharedKvServer
 from shardkv.embedded.shared_lock_queues import SharedLockQueues
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import LOOK_S, STATE_STALL_S, watch_disk
 from shardkv.peer.server import GroupServer
 from shardkv.peer.suspends import clock_with_suspends
+from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import report
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
-from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.multi_process import lock_holder
 from shardkv.store.writer import CLOSE_S
 
 WARN_S = 2.0
 """A write that has waited this long for another process is logged."""
 
+_CHANGES = Method.CHANGES
 _servers: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.lowlevel.RunVar("embedded stores")
 
 
 class _Machine(KvMachine):
     """Tells a reader about a damaged record. In a server, the process would end."""
 
+    clean_up: Callable[[], None] | None = None
+    """A watch that has resumed asks for CHANGES until no expired row is left. A shared store may have no writer."""
+
     def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
         """See `VersionedMachine.read`."""
         try:
-            return super().read(txn, method, args, now_ms)
+            reply = super().read(txn, method, args, now_ms)
         except CorruptRecord as damage:
             return error(Code.REFUSED, str(damage)[:MAX_REASON_CHARS])
+        if self.clean_up and method == _CHANGES and reply[0] == Code.OK and reply[2:] == [[], False]:
+            self.clean_up()
+        return reply
 
 
 class Call:
@@ -86,6 +93,14 @@ def blocked_text(folder: Path) -> str:
     return f"{folder} is locked by {lock_holder(folder / STATE)}, which may be stopped: resume or kill that process"
 
 
+async def _off_the_programs_loop(close: Callable[[], None]) -> None:
+    if loop.is_here():  # not in a new thread: an exiting process may get none
+        close()
+    else:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(close, limiter=trio.CapacityLimiter(1))
+
+
 class FolderServer:
     """Get it with `join`, and give it back with `leave`. It can be used once it is `opened` without a `failure`."""
 
@@ -102,8 +117,6 @@ class FolderServer:
         """Those without a reply."""
         self.over = ""
         """Why there are no more replies."""
-        self.shortage = ""
-        """What was last short, the disk or the map, and what helps."""
         self._shared = shared
         self._process = os.getpid()
         self._database: Database | None = None
@@ -166,12 +179,13 @@ class FolderServer:
             self.store = kind(machine, database.common, LEVEL, self._fail, self.calls)
         self.handler = GroupServer(self.store, machine, lambda peer: None, log=report)
         self.store.watchers = self.handler.watchers
-        if isinstance(database.common, SharedCommon):
+        if isinstance(self.store, SharedKvServer):
+            machine.clean_up = self.store.clean_up
             self.handler._locks = self._queues = SharedLockQueues(
-                database.common.engine, self.store, machine, self.handler.watchers, self.handler.not_leader, report
+                self.store._common.engine, self.store, machine, self.handler.watchers, self.handler.not_leader, report
             )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._run, database.common.engine)
+            nursery.start_soon(self._run, database)
             await self._unused.wait()
             if self._process == os.getpid() and not self.over:
                 with suppress(StoreError), trio.move_on_after(CLOSE_S, shield=True):
@@ -192,17 +206,13 @@ class FolderServer:
             database.common.servers.discard(self.store)
         if self._queues is not None:
             self._queues.close()
-        if loop.is_here():  # not in a new thread: an exiting process may get none
-            close()
-        else:
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(close, limiter=trio.CapacityLimiter(1))
+        await _off_the_programs_loop(close)
 
-    async def _run(self, engine: LmdbEngine) -> None:
+    async def _run(self, database: Database) -> None:
         """What a kvsrv does beside its requests."""
 
         def short(text: str) -> None:
-            self.store.no_space, self.shortage = bool(text), text or self.shortage
+            self.store.no_space, self.store.shortage = bool(text), text or self.store.shortage
 
         self.opened.set()  # the disk is checked before any client runs
         with self._tasks:
@@ -212,11 +222,10 @@ class FolderServer:
                     nursery.start_soon(self.store.follow_alarms)
                     nursery.start_soon(self._watch_folder)
                     if isinstance(self.store, SharedKvServer):
-                        nursery.start_soon(self.store.poll)
                         nursery.start_soon(self._warn_if_blocked, self.store)
                     await watch_disk(
                         self.folder,
-                        (engine,),
+                        (database.common.engine,),
                         ((self.store if isinstance(self.store, SharedKvServer) else self.store.writer, STATE_STALL_S),),
                         on_shortage=short,
                         trouble=lambda text: None,
@@ -224,6 +233,8 @@ class FolderServer:
                     )
             except* StoreError as problems:  # a commit has just failed
                 self._fail(leaves(problems)[0])
+        if self._process == os.getpid() and database.is_gone():  # its locks would keep others from the new files
+            await _off_the_programs_loop(database.close)
 
     def is_gone(self) -> bool:
         """See `Database.is_gone`. Any thread may ask."""
@@ -232,7 +243,7 @@ class FolderServer:
     def end_if_gone(self) -> None:
         """Refuse all further calls if the folder no longer holds this store."""
         if self.is_gone():
-            self._fail(StoreError(f"{self.folder} is gone: it was deleted, moved or replaced"))
+            self._fail(StoreError(f"{self.folder} is gone: it or one of its files was deleted, moved or replaced"))
 
     async def _watch_folder(self) -> None:
         while True:

@@ -46,6 +46,12 @@ class RecentKeys:
         """The number of the last change."""
         return self._changes[-1][0] if self._changes else self._begin
 
+    def forget_after(self, position: int) -> None:
+        """The later changes were not committed."""
+        self._begin = position  # it counts only while there is no change
+        while self._changes and self._changes[-1][0] > position:
+            self._changes.pop()
+
     def newest(self, count: int) -> list[bytes]:
         """The keys of the last `count` changes, as far as they are known, in order."""
         return [key for _, key in islice(reversed(self._changes), count)][::-1]

@@ -72,10 +72,6 @@ def _latest_ms(machine: VersionedMachine, txn: ReadTxn) -> int:
     return max(machine.record(txn, shard).time_ms for shard in range(machine.shard_count(txn)))
 
 
-def _ring(event: trio.Event, _: OperationOutcome) -> None:
-    event.set()
-
-
 class KvServer:
     """Applies operations one commit after another. It can be used in place of a Raft node (`ReplicatedStateMachine`).
     All calls come from the event loop's thread.
@@ -163,11 +159,10 @@ class KvServer:
                 with trio.move_on_after(min(max(left_s, 0.0002), LOOK_S)):
                     await self._alarm_set.wait()
             else:
-                answered = trio.Event()
-                self.submit(plain(self._alarm.command), partial(_ring, answered))
-                if answered.is_set():  # it was refused
+                answer, answers = trio.open_memory_channel[OperationOutcome](1)
+                self.submit(plain(self._alarm.command), answer.send_nowait)
+                if isinstance(await answers.receive(), NotTaken):
                     await trio.sleep(0.1)
-                await answered.wait()
 
     def _set_alarm(self, alarm: Alarm | None) -> None:
         self._alarm = alarm
@@ -216,8 +211,15 @@ class KvServer:
             write_clock(txn, stored)
             return self._apply(txn, batch, at)
 
-        def committed(found: tuple[list[bytes], Alarm | None]) -> None:
+        def committed(found: tuple[list[bytes], Alarm | None] | None) -> None:
             self.machine.watchers = watchers
+            if found is None:  # the embedded store's writer has aborted it
+                self._committing = False
+                for _, done in batch:
+                    done(NotTaken(Shortage.NO_SPACE))
+                self._after_commit()
+                self._next()
+                return
             replies, alarm = found
             self._set_alarm(alarm)
             self._committing = False  # last: from now on, other threads may commit (`shardkv.embedded.kvsrv_direct`)

@@ -1,6 +1,5 @@
 """Several processes on one store, one situation at a time. `test_faults` mixes them at random."""
 
-import ast
 import json
 import os
 import signal
@@ -19,61 +18,10 @@ from shardkv.store import multi_process
 from shardkv.store.data_file import note_failure
 from shardkv.store.directory import has_owner, locked_by_others
 from shardkv.tools.cli.main import cli
+from tests.shardkv.embedded.conftest import store_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
-
-OTHER = """
-import os, resource, shutil, signal, sys, time, shardkv
-from shardkv.peer.kvsrv import WRITE
-from shardkv.store.failpoints import arm
-kv = shardkv.open_sync(sys.argv[1], shared=True, deadline_s=60)
-for line in sys.stdin:
-    try:
-        print(repr(eval(line)), flush=True)
-    except shardkv.KvError as error:
-        print(repr(f"{type(error).__name__}: {error}"), flush=True)
-"""
-
-
-class Other(subprocess.Popen):
-    """A process that evaluates expressions. Its `kv` opens the store at the first call."""
-
-    def send(self, expression):
-        print(expression, file=self.stdin, flush=True)
-
-    def __call__(self, expression):
-        self.send(expression)
-        return ast.literal_eval(self.stdout.readline())
-
-    def stop_in_a_commit(self, key):
-        self("WRITE.commit.set('stops', lambda: signal.raise_signal(signal.SIGSTOP))")
-        self.send(f"kv.put({key!r}, b'')")
-        assert os.WIFSTOPPED(os.waitpid(self.pid, os.WUNTRACED)[1])
-
-
-@pytest.fixture
-def folder(tmp_path):
-    return tmp_path / "notes"
-
-
-@pytest.fixture
-def kv(folder):
-    with shardkv.open_sync(folder, shared=True, deadline_s=60) as client:
-        yield client
-
-
-@pytest.fixture
-def other(folder):
-    with Other(
-        [sys.executable, "-c", OTHER, folder], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
-        yield process
-        process.kill()
-
-
-def store_of(kv):
-    return kv.opened()._router.rpc._store
 
 
 def test_exclusive_and_shared_keep_each_other_out_and_name_the_option(folder, other):
@@ -187,7 +135,7 @@ def test_a_process_that_releases_a_lock_gives_way_to_a_waiter_of_another(kv, oth
     monkeypatch.setattr("shardkv.embedded.shared_lock_queues.GIVE_WAY_S", 3600)
     with kv.lock("job", ttl=3600):
         other.send("(lock := kv.lock('job', ttl=3600)).__enter__(), kv.add('n'), lock.__exit__(None, None, None)")
-        until(lambda: locked_by_others(store_of(kv)._engine.owner, 1, 0))
+        until(lambda: locked_by_others(store_of(kv)._engine.owner, 1 << 40, 0))
         since = time.monotonic()
         until(lambda: time.monotonic() > since + STARVED_S + 0.002)
     with kv.lock("job", ttl=3600):

@@ -1,0 +1,299 @@
+"""A store beside other programs: they replace its files, fill its disk, or only read it."""
+
+import multiprocessing
+import os
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+import shardkv
+from shardkv.embedded import database
+from shardkv.embedded.kvsrv_direct import RESERVE_BYTES
+from shardkv.store.directory import has_owner
+from tests.shardkv.embedded.conftest import store_of
+from tests.support.small_disks import filled, small_disk
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+both_modes = pytest.mark.parametrize("shared", [False, True], ids=["exclusive", "shared"])
+FILES = ("data.mdb", "lock.mdb", "owner.lock")
+
+
+def replace(file):
+    shutil.copy(file, file.with_name("copy"))
+    file.with_name("copy").replace(file)
+
+
+# --- files that are deleted or replaced ------------------------------------------------------------------------------
+
+
+@both_modes
+@pytest.mark.parametrize("harm", [os.unlink, replace])
+@pytest.mark.parametrize("name", FILES)
+def test_an_idle_client_notices_and_lets_go_of_the_files(folder, monkeypatch, shared, harm, name):
+    monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 0.01)
+    with shardkv.open_sync(folder, shared=shared) as kv:
+        kv.add("n")
+        harm(folder / "state" / name)
+        until(lambda: store_of(kv)._engine._locks is None)
+        for call in (kv.get, kv.add):
+            with pytest.raises(shardkv.Refused, match="deleted, moved or replaced"):
+                call("n")
+
+
+@both_modes
+def test_no_second_process_writes_beside_one_that_has_not_noticed_yet(folder, other, monkeypatch, shared):
+    monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 3600)
+    add = "shardkv.open_sync(sys.argv[1], shared={}).__enter__().add('n')".format
+    pairs = [FILES[1:], FILES[::2], *([FILES[:2]] if shared else [])]
+    for number, names in enumerate([*zip(FILES), *pairs], 1):
+        with shardkv.open_sync(folder, shared=shared) as kv:
+            assert kv.add("n") == number
+            for name in names:
+                replace(folder / "state" / name)
+            for mode in (False, True):
+                assert "in use by another process" in str(other(add(mode))), (names, mode)
+
+
+@both_modes
+def test_a_file_that_is_replaced_during_the_opening_is_opened_again(folder, monkeypatch, shared):
+    shardkv.open_sync(folder).__enter__().add("n")
+    until(lambda: not has_owner(folder / "state"))
+    real, files = database._open, [folder / "state/data.mdb"]
+    monkeypatch.setattr(database, "_open", lambda *args: (real(*args), files and replace(files.pop()))[0])
+    for number in (2, 3):
+        with shardkv.open_sync(folder, shared=shared) as kv:
+            assert kv.add("n") == number
+
+
+def create_and_add(place, barrier):
+    for number in range(5):
+        barrier.wait(60)
+        with shardkv.open_sync(place / f"{number}/new", shared=True, deadline_s=60) as kv:
+            kv.add("n")
+
+
+@pytest.mark.process
+def test_several_processes_create_one_store_at_once(tmp_path):
+    context = multiprocessing.get_context("fork")
+    barrier = context.Barrier(4)
+    processes = [context.Process(target=create_and_add, args=(tmp_path, barrier)) for _ in range(4)]
+    for step in (context.Process.start, context.Process.join):
+        list(map(step, processes))
+    for number in range(5):
+        with shardkv.open_sync(tmp_path / f"{number}/new") as kv:
+            assert kv.get("n").value == b"4"
+
+
+@pytest.mark.system
+@pytest.mark.skipif(os.geteuid(), reason="needs root, to change the user")
+def test_another_user_is_told_whose_store_it_is():
+    with TemporaryDirectory(dir="/tmp") as place:  # no other user may enter `tmp_path`
+        disk = Path(place)
+        with shardkv.open_sync(disk / "notes", shared=True) as kv:
+            kv.add("n")
+        for opened in ("", "notes", "notes/state"):
+            (disk / opened).chmod(0o755)
+            if not (pid := os.fork()):
+                told = 0
+                try:
+                    os.seteuid(65534)
+                    for shared in (False, True):
+                        with pytest.raises((PermissionError, shardkv.KvError), match=r"/notes\S* belongs to .* root"):
+                            shardkv.open_sync(disk / "notes", shared=shared).get("n")
+                        told += 1
+                finally:
+                    os._exit(told)
+            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 2, opened
+
+
+# --- idle processes --------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def polls(monkeypatch):
+    """A function that waits until a server has had some chances to commit."""
+    monkeypatch.setattr("shardkv.embedded.kvsrv_shared.IDLE_POLL_S", 0.001)
+    monkeypatch.setattr("shardkv.peer.kvsrv.LOOK_S", 0.01)
+    monkeypatch.setattr("shardkv.peer.server.WATCH_S", 3600)
+
+    def wait(kv):
+        store, calls = store_of(kv), []
+        store.time_ms = lambda real=store.time_ms: calls.append(1) or real()
+        until(lambda: len(calls) >= 8)
+        del store.time_ms
+
+    return wait
+
+
+def commits(kv):
+    return store_of(kv)._engine.last_txnid()
+
+
+def rows(kv):
+    return store_of(kv)._engine.records("rows")
+
+
+def skip(kv, seconds):
+    """Move the clock of all sharers."""
+    clock = store_of(kv)._clock
+    clock._own._known = (clock.time_ms() + 1000 * seconds, time.clock_gettime(time.CLOCK_BOOTTIME))
+    clock._publish()
+
+
+@pytest.fixture
+def expired(folder, kv, polls):
+    """`kv` has only read. The time of 600 sessions has come, and then that of "job"."""
+    with shardkv.open_sync(folder, shared=True) as writer:
+        writer.put_many({f"session/{number}": b"" for number in range(600)}, ttl=1000, check=True)
+        writer.put("job", b"", ttl=2000)
+        writer.put("config", b"")
+    assert kv.get("job").version
+    skip(kv, 1500)
+    return commits(kv)
+
+
+def test_a_reader_commits_nothing_for_keys_that_it_does_not_need(folder, kv, polls, expired):
+    with ThreadPoolExecutor(1) as pool, kv.watch(prefix="conf") as watch:
+        next(watch)
+        pool.submit(next, watch)
+        until(lambda: store_of(kv).watchers.waiting)
+        polls(kv)
+        assert kv.get("job").version
+        kv.close()
+    with shardkv.open_sync(folder, shared=True) as again:
+        assert (commits(again), rows(again)) == (expired, 602)
+
+
+def test_a_get_commits_the_expiry_that_it_needs_once_and_the_key_never_comes_back(kv, polls, expired):
+    assert kv.get("session/99", None) is None and kv.get("session/599", None) is None
+    polls(kv)
+    skip(kv, -1500)
+    assert commits(kv) == expired + 1 and rows(kv) > 2 and kv.get("session/599", None) is None
+
+
+def test_a_write_removes_all_expired_keys(kv, polls, expired):
+    polls(kv)
+    kv.put("config", b"")
+    until(lambda: rows(kv) == 2)
+
+
+@pytest.mark.parametrize("what", [{"key": "job"}, {"prefix": "j"}])
+def test_a_watch_learns_of_an_expiry_without_any_writer(kv, polls, expired, what):
+    with ThreadPoolExecutor(1) as pool, kv.watch(**what) as watch:
+        next(watch)
+        change = pool.submit(next, watch)
+        until(lambda: store_of(kv).watchers.waiting)
+        polls(kv)
+        skip(kv, 1000)
+        try:
+            assert change.result(30)[:2] == (b"job", None)
+        finally:
+            kv.close()
+
+
+def test_a_watch_that_resumes_learns_of_an_expiry_that_a_get_has_left_half_done(kv, expired):
+    with kv.watch("job") as watch:
+        next(watch)
+        position = watch.position
+    skip(kv, 1000)
+    assert kv.get("job", None) is None and rows(kv) > 2
+    with ThreadPoolExecutor(1) as pool, kv.watch("job", after=position) as watch:
+        try:
+            assert pool.submit(next, watch).result(30)[:3] == (b"job", None, 0)
+        finally:
+            kv.close()
+
+
+@both_modes
+def test_a_writer_that_is_idle_does_not_store_the_time(folder, polls, monkeypatch, shared):
+    with shardkv.open_sync(folder, shared=shared) as kv:
+        kv.put("k", b"", ttl=3600)
+        clock = store_of(kv)._clock
+        clock._stored = type(clock._stored)(*(ms - 60_000 for ms in clock._stored))
+        before = commits(kv)
+        polls(kv)
+        assert commits(kv) == before
+        monkeypatch.setattr(time, "time_ns", lambda real=time.time_ns: real() + 3600 * 10**9)
+        until(lambda: commits(kv) > before)  # or a crash would turn this step of the clock into downtime
+
+
+# --- a disk that another program fills -------------------------------------------------------------------------------
+
+
+def refusal(write):
+    """Repeat a write until it is refused."""
+    for number in range(2000):
+        try:
+            write(number)
+        except shardkv.Unavailable as refused:
+            assert "MiB left; free at least" in str(refused)
+            return number, str(refused)
+    raise AssertionError("no write was refused")
+
+
+@pytest.mark.system
+@both_modes
+@pytest.mark.parametrize(("kind", "pace"), [("tmpfs", ()), ("ext4", ()), ("tmpfs", (1 << 20, 0.005))])
+def test_writes_are_refused_and_resume_and_gets_go_on(tmp_path, monkeypatch, shared, kind, pace):
+    monkeypatch.setattr("shardkv.peer.disk.LOOK_S", 3600)  # so only the check before each commit helps
+    with small_disk(tmp_path / "disk", kind, 100) as disk, shardkv.open_sync(disk / "s", shared=shared) as kv:
+        kv.put_many({f"old/{number}": b"" for number in range(2000)}, check=True)
+        with kv.watch(prefix="new/") as watch:
+            kv.put("new/first", b"")
+            assert next(watch).key == b"new/first"
+            with filled(disk, *pace) as wait_until_full:
+                if not pace:
+                    wait_until_full()
+                written, text = refusal(lambda number: kv.put(f"large/{number}", bytes(200_000)))
+                if pace:
+                    wait_until_full()
+                assert written and "only deletes" in text
+                refusal(lambda number: kv.put_many({"new/refused": bytes(1_000_000)}, check=True))
+                assert kv.delete("old/0") == 1 and kv.get("old/1").version == 1
+                with store_of(kv)._engine.read():  # no page is reused, so deletes use up the reserve
+                    deleted, text = refusal(lambda number: kv.delete(f"old/{number + 1}"))
+                assert "not even deletes" in text and kv.get(f"old/{deleted + 1}").version == 1
+                kv.close()
+        with shardkv.open_sync(disk / "s", shared=shared) as kv:
+            assert [row.key for row in kv.scan(prefix="new/")] == [b"new/first"]
+
+
+@pytest.mark.system
+@both_modes
+def test_a_refused_write_leaves_no_trace_and_the_client_goes_on(tmp_path, monkeypatch, shared):
+    monkeypatch.setattr("shardkv.peer.disk.LOOK_S", 3600)
+    with small_disk(tmp_path / "disk", "tmpfs", 100) as disk, shardkv.open_sync(disk / "s", shared=shared) as kv:
+        kv.put("k/first", b"")
+        with kv.watch(prefix="k/") as watch:
+            next(watch)
+            position = watch.position
+        with filled(disk) as wait_until_full:
+            wait_until_full()
+            written, _ = refusal(lambda number: kv.put(f"large/{number}", bytes(RESERVE_BYTES // 4)))
+            refusal(lambda number: kv.put("k/refused", bytes(RESERVE_BYTES // 4)))
+        kv.put("k/after", b"")
+        assert len(list(kv.scan(prefix="large/"))) == written
+        with kv.watch(prefix="k/", after=position) as watch:
+            assert next(watch) == shardkv.Change(b"k/after", b"", 1)
+
+
+@pytest.mark.system
+def test_sharers_open_delete_and_watch_on_a_full_disk(tmp_path, request):
+    with small_disk(tmp_path / "disk", "tmpfs", 100) as disk:
+        (tmp_path / "notes").symlink_to(disk)
+        with shardkv.open_sync(disk, shared=True) as kv:
+            kv.put_many({f"{number:02}": b"" for number in range(30)}, check=True)
+        with filled(disk) as wait_until_full, shardkv.open_sync(disk, shared=True) as kv:
+            wait_until_full()
+            other = request.getfixturevalue("other")
+            with kv.watch(prefix="2") as watch:
+                keys = {next(watch).key for _ in range(10)}
+                assert other("[kv.delete('%02d' % number) for number in range(30)]") == [1] * 30
+                assert {next(watch)[:2] for _ in keys} == {(key, None) for key in keys}
+            readers = "len([store.begin() for store in [kv.opened()._router.rpc._store._engine._env] * 200])"
+            assert other(readers) == 200
