@@ -191,6 +191,17 @@ async def test_real_peers_refuse_what_they_cannot_do(tmp_path, autojump_clock):
         await cluster.__aenter__()
 
 
+def test_a_simple_peer_that_was_stopped_has_ended_cleanly_and_a_killed_one_has_not(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE)
+        for end in (cluster.stop, cluster.kill):
+            await end("server-1-0")
+            await cluster.start("server-1-0")
+        assert [start.clean for start in (await cluster.disk("server-1-0")).starts()[1:]] == [True, False]
+
+    shardkv_sim(body)
+
+
 def test_simple_peers_take_the_same_calls_and_settle_beside_a_writer(shardkv_sim):
     async def body(world):
         async def write():

@@ -94,6 +94,7 @@ class CrashableGroups(Cluster):
                 await self._world._until(lambda: not alive.host.alive, 0.01)
             else:
                 await alive.node.stop()
+                await alive.log.drain()
         if peer in group.peers:  # also if a sweep has crashed and restarted it meanwhile
             kill(group, peer, STOPPED)
 
