@@ -72,7 +72,9 @@ class Reserve:
             if self._allocates and self._size_bytes // 8 < wanted <= free:
                 code = self._allocate(min(used, self._allocated), used + self._size_bytes)
                 free = 0 if code == errno.EDQUOT else disk_free(self._file)
-        except (OSError, StoreError):
+        except (OSError, StoreError) as error:
+            if isinstance(error, OSError) and error.errno is None:  # the `TimeoutError` of a signal handler
+                raise
             return sys.maxsize  # the file is gone or closed, which is no lack of space, and others report it
         room = max(0, self._allocated - used) + free
         self._low = room < self._size_bytes

@@ -179,7 +179,7 @@ class KvServer:
             done(NotTaken("the server is stopping"))
         elif len(self._queue) >= QUEUE_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
             done(NotTaken(Shortage.BUSY))
-        elif self.no_space and self.machine.grows(operation.command):
+        elif self.no_space and (self.machine.grows(operation.command) or self.writer.missing_bytes()):
             done(NotTaken(Shortage.NO_SPACE))
         else:
             self._queue.append((operation, done))

@@ -9,7 +9,7 @@ from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.kvsrv import QUEUE_BYTES_MAX, QUEUE_MAX, KvServer
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import Put, SetStep, Transact, encode_command
+from shardkv.protocol import Delete, Put, SetStep, Transact, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Applied, NotTaken, Operation, OperationOutcome, plain
 from shardkv.raftlog.types import Shortage
@@ -112,5 +112,19 @@ def test_the_reason_why_an_operation_is_not_taken_decides_the_reply_and_is_still
             assert dumps(why) == dumps(text) and f"{why}" == text
         assert server.encode(NotTaken("another reason")) == [Code.NOT_LEADER, None, None]
         await writer.drain()
+
+    simulate(body)
+
+
+def test_deletes_are_refused_when_the_reserve_is_used_up() -> None:
+    async def body(world: SimWorld) -> None:
+        server, writer = served(world)
+        outcomes: list[OperationOutcome] = []
+        delete = plain(encode_command(Delete(b"k", None)))
+        server.no_space = True
+        for writer.room in (100, 0, None):
+            server.submit(delete, outcomes.append)
+            await writer.drain()
+        assert [type(outcome) for outcome in outcomes] == [Applied, NotTaken, Applied]
 
     simulate(body)
