@@ -73,7 +73,7 @@ from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError, Wri
 from shardkv.store.failpoints import durable_step
 from shardkv.store.stamp import PLAIN_VERSION, raise_stamp
 
-START = durable_step("start", "the number of starts")
+START = durable_step("start", "a starting peer records its start")
 REDO = durable_step("start.redo", "an interrupted installation is finished")
 REPAIR = durable_step("start.repair", "a damaged log is repaired")
 

@@ -66,7 +66,7 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.overlay import Layers, Overlay
 
-FLUSH = durable_step("flush", "applied effects")
+FLUSH = durable_step("flush", "applied entries are written to state/")
 
 EVERY = 256
 """The distance between two positions at which peers compare their states, in entries."""

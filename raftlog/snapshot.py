@@ -133,7 +133,7 @@ def unpack_chunk(data: bytes, tables: Sequence[str]) -> tuple[bytes, int, list[t
 # --- the receiver ----------------------------------------------------------------------------------------------------
 
 
-CLEAR = durable_step("snapshot.clear", "rows in the slot that is not live are deleted")
+CLEAR = durable_step("snapshot.clear", "a replaced state or an unfinished snapshot is deleted")
 
 CLEAR_ROWS = 4096
 """The most rows that one transaction deletes."""

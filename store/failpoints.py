@@ -122,7 +122,7 @@ def remote_step(name: str, what: str) -> RemoteStep:
     )
 
 
-UNNAMED = durable_step("job", "a write without its own name")
+UNNAMED = durable_step("job", "any other write")
 
 
 @dataclass
