@@ -19,8 +19,7 @@ from contextlib import suppress
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.space import RESERVE_BYTES as RESERVE_BYTES
-from shardkv.store.space import disk_free
+from shardkv.store.space import RESERVE_BYTES, disk_free
 
 SLACK_BYTES = 256 << 10
 """What any commit may need for the upper pages of its trees, and for the list of free pages."""

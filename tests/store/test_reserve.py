@@ -10,7 +10,8 @@ import trio
 
 from shardkv.store import reserve as module
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.reserve import RESERVE_BYTES, Reserve
+from shardkv.store.reserve import Reserve
+from shardkv.store.space import RESERVE_BYTES
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import ThreadWriter
 from tests.support.small_disks import MIB, filled, small_disk

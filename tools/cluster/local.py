@@ -36,8 +36,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
-from shardkv.store.reserve import RESERVE_BYTES
-from shardkv.store.space import DISK_RESERVE_BYTES
+from shardkv.store.space import DISK_RESERVE_BYTES, RESERVE_BYTES
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name, wrong_option
