@@ -180,7 +180,7 @@ class Connection(InProcess):
 
     def _hand_off(self, command: KeyCommand, deadline_s: float | None) -> list[Any] | None:
         assert isinstance(self._store, SharedKvServer)
-        if self._store._engine._over or self._process != os.getpid() or self._server.is_gone():
+        if self._store._engine._over or self._process != os.getpid() or self._server.is_gone(only_data=True):
             return None
         handoff = Handoff(command)
         try:

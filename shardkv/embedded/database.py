@@ -62,10 +62,12 @@ class Database:
         self.identities = list(map(_identity, self._places))
         self._closing = threading.Lock()
 
-    def is_gone(self) -> bool:
+    def is_gone(self, only_data: bool = False) -> bool:
         """Whether its directory or one of its files was deleted, moved or replaced. The open files still work, but nobody
-        else sees them."""
+        else sees them. `only_data` is cheaper, and enough to lose no write."""
         try:
+            if only_data:
+                return _identity_in(os.stat(self._places[1])) != self.identities[1]  # noqa: PTH116
             return list(map(_identity_in, map(os.stat, self._places))) != self.identities
         except OSError as error:
             if error.errno is None:  # the `TimeoutError` of a signal handler

@@ -236,9 +236,9 @@ class FolderServer:
         if self._process == os.getpid() and database.is_gone():  # its locks would keep others from the new files
             await _off_the_programs_loop(database.close)
 
-    def is_gone(self) -> bool:
+    def is_gone(self, only_data: bool = False) -> bool:
         """See `Database.is_gone`. Any thread may ask."""
-        return self._database is not None and self._database.is_gone()
+        return self._database is not None and self._database.is_gone(only_data)
 
     def end_if_gone(self) -> None:
         """Refuse all further calls if the folder no longer holds this store."""
