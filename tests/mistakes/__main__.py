@@ -44,7 +44,7 @@ class Judge:
             trials.append((True, self._reach.contexts(mistake.file)))
         verdict, why = "NOT REACHED", ""
         for fresh, names in trials:
-            every = self._tests(items, names)
+            every = self._tests(items, names, mistake)
             sums = accumulate((cpu_s for _, cpu_s in every), initial=0.0)
             tests = [test for test, before_s in zip(every, sums, strict=False) if before_s <= self._seconds]
             if failed := self._noticed_by(items, tests, mistake, fresh):
@@ -55,11 +55,13 @@ class Judge:
         self.counts[verdict.lower()] += 1
         print(f"{verdict:11} {mistake}{why}", file=sys.__stdout__, flush=True)
 
-    def _tests(self, items: Items, contexts: set[str]) -> Tests:
-        """The cheapest first. Those of about the same cost stay in order, so that they share fixtures."""
+    def _tests(self, items: Items, contexts: set[str], mistake: Mistake) -> Tests:
+        """The cheapest first, where a test that reaches rare lines nearby counts as cheaper: it is probably about them.
+        Those of about the same cost stay in order, so that they share fixtures."""
         names = (name for name in items if name in contexts or name.partition("::")[0] in contexts)
         tests = [(name, self._reach.cpu_s[name] + 0.005) for name in names if name in self._reach.cpu_s]
-        return sorted(tests, key=lambda test: round(math.log(test[1] + 0.01, 3)))
+        shares = self._reach.rare_lines(mistake.file, mistake.node.lineno)
+        return sorted(tests, key=lambda test: round(math.log((test[1] + 0.01) / (shares[test[0]] + 0.01), 3)))
 
     def _noticed_by(self, items: Items, tests: Tests, mistake: Mistake, fresh: bool) -> str | None:
         while tests := [test for test in tests if self.passes.get(test[0], True)]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from difflib import SequenceMatcher
 from functools import reduce
@@ -40,6 +40,17 @@ class Reach:
         """Those that run one of these lines; by default, any line of the file."""
         masks = self.files[file]
         mask = reduce(or_, masks if lines is None else (masks[line - 1] for line in lines), 0)
+        return self._names(mask)
+
+    def rare_lines(self, file: str, near: int) -> dict[str, float]:
+        """For each context, its share of the lines around this one: each line is divided among all that reach it."""
+        shares: dict[str, float] = defaultdict(float)
+        for mask, count in Counter(self.files[file][max(near - 12, 0) : near + 12]).items():
+            for name in (names := self._names(mask)):
+                shares[name] += count / len(names)
+        return shares
+
+    def _names(self, mask: int) -> set[str]:
         return {name for name, bit in zip(self.cpu_s, reversed(f"{mask:b}"), strict=False) if bit == "1"}
 
     def add(self, data: coverage.CoverageData, cpu_s: dict[str, float]) -> None:
