@@ -136,7 +136,10 @@ class LoneNode:
                 fill_log(log, self.members)
                 fill_state(state)
         self.puppets, self.has = set(), dict.fromkeys(range(1, 9), 1)
+        self.ignored = None
+        """A kind of message that no puppet gets."""
         self.outbox, self.troubles, self.deaths, self.outcomes = [], [], [], []
+        self.wall_ahead_ms = 0
         self.spent_s = 0.0
         """Added to the clock: the time that work takes."""
         initial = recover(self.log.engine, self.store.engine, 0)
@@ -147,7 +150,7 @@ class LoneNode:
             self,
             incarnation=100,
             clock=lambda: trio.current_time() + self.spent_s,
-            wall_ms=lambda: EPOCH_MS + int(1000 * trio.current_time()),
+            wall_ms=lambda: EPOCH_MS + self.wall_ahead_ms + int(1000 * trio.current_time()),
             fatal=self.deaths.append,
             limits=NodeLimits(**limits),
             lease_reads=lease,
@@ -167,7 +170,7 @@ class LoneNode:
     def send(self, envelopes):
         self.outbox += envelopes
         for _, peer, message in envelopes:
-            if peer in self.puppets and (reply := self._reply(peer, message)):
+            if peer in self.puppets and type(message) is not self.ignored and (reply := self._reply(peer, message)):
                 self.node.deliver([Envelope(peer, 0, reply)])
 
     def _reply(self, peer, message):

@@ -121,3 +121,13 @@ def test_the_odd_one_of_a_running_group_gives_its_state_up_and_gets_a_new_one() 
         assert not any(p.node.comparison.diverged for p in group.peers.values()) and len(group.peers) == 3
 
     simulate(body)
+
+
+def test_states_that_still_differ_stay_undecided_when_another_peer_is_removed() -> None:
+    found = compared({0: b"a", 1: b"b", 3: b"c"}, 4)
+    found.hear(0, LogId(2, 512), b"a", Membership(members(3).voters, next_id=4))
+    assert found.undecided == AT
+
+
+def test_equal_states_without_a_majority_are_not_undecided() -> None:
+    assert compared({0: b"a", 1: b"a"}, 5).undecided is None

@@ -32,6 +32,7 @@ from shardkv.raftlog.storage import (
     write_reset,
 )
 from shardkv.raftlog.types import LEVEL, ZERO, LogId, Member, Membership, Mode
+from shardkv.store import failpoints
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.store.stamp import PLAIN_VERSION, Stamp, read_stamp, write_stamp
@@ -200,6 +201,20 @@ def test_a_start_ends_an_interrupted_installation_without_a_repair_and_says_so(a
     assert facts(disk).repaired == ()
 
 
+def test_each_write_of_a_start_has_a_crash_point_before_it_before_its_commit_and_after_it(monkeypatch):
+    disk, seen = after(INTENT, BAD_BOOT), []
+    first = disk.log.last_txnid
+    monkeypatch.setattr(
+        failpoints, "OBSERVERS", [lambda point, by: seen.append((point.name, disk.log.last_txnid - first))]
+    )
+    disk.recover()
+    assert seen == [
+        (f"{step}.{point}", commits + (point == "done"))
+        for commits, step in enumerate(["start.redo", "start.repair", "start"])
+        for point in ("begin", "commit", "done")
+    ]
+
+
 def test_a_snapshot_beyond_the_log_is_its_new_end_and_damage_there_is_not_taken_for_that_of_the_state():
     disk = after(written(write_reset, LogId(5, 20), MEMBERS))
     assert disk.hard() == replace(HARD, log_end=LogId(5, 20), highest=LogId(5, 20))
@@ -312,3 +327,4 @@ def test_a_start_raises_the_stamp_of_format_1_because_it_writes_a_newer_hard_sta
     disk.recover()
     with MemoryEngine(disk.log).read() as txn:
         assert read_stamp(txn, "log").version == PLAIN_VERSION
+    assert [line.owner for line in journal(disk)] == [None, None, 7, 7]

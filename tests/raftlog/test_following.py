@@ -169,11 +169,17 @@ def test_a_peer_that_is_formed_saves_that_and_waits_a_whole_timeout():
     assert (lone.saved.mode, lone.notes) == (Mode.VOTER, ["formed"]) and lone.core.deadline() >= 50.5
 
 
+def test_a_new_peer_that_lacks_what_it_has_acknowledged_is_an_old_copy_once_it_is_formed():
+    lone = Lone(hard=FORMING)
+    lone.hear(1, AppendEntries(1, LogId(1, 5), (), 0))
+    lone.call("formed")
+    assert lone.state.went_back
+
+
 def test_a_peer_whose_disk_has_failed_leads_and_saves_no_more():
     lone = Lone().leading()
     lone.core.storage_failed()
-    lone.hear(1, AppendEntries(3, FIRST, (), 0))
-    assert (lone.leads, lone.saved, lone.got("send")) == (False, None, [])
+    assert not lone.leads and not lone.hear(1, AppendEntries(3, FIRST, (), 0)) and not lone.saved
     lone = Lone()
     lone.hear(1, Heartbeat(1, 0))
     lone.core.storage_failed()
@@ -256,6 +262,15 @@ def test_a_long_append_is_saved_and_applied_in_parts():
         (1, 6, 6),
     ]
     assert [len(effects.committed) for effects in lone.effects if effects.committed] == [2, 2, 1]
+
+
+def test_a_save_makes_nothing_durable_that_was_truncated_meanwhile():
+    lone = Lone(hard=HardState(2, commit=1))
+    lone.saves = False
+    lone.hear(1, AppendEntries(2, FIRST, (entry(1, 2), entry(1, 3)), 0))
+    lone.hear(2, AppendEntries(3, LogId(1, 2), (entry(3, 3),), 0))
+    lone.call("saved", lone.state.durability.in_flight.ticket)
+    assert (lone.state.durability.stable, lone.got("send")) == (2, [])
 
 
 def test_nothing_is_applied_in_a_term_that_is_not_durable():

@@ -4,7 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, DRIFT, LATELY_S, GroupClock, StoredTime, VoterTime
+from shardkv.raftlog.group_clock import (
+    ALONE,
+    ALONE_IF_AWAITED,
+    ALWAYS,
+    DRIFT,
+    JUMP_MS,
+    LATELY_S,
+    SETTLED_S,
+    WITH_A_COMMIT,
+    GroupClock,
+    Slack,
+    StoredTime,
+    VoterTime,
+)
 
 DAY_MS = 86_400_000
 
@@ -150,3 +163,48 @@ def test_an_alarm_is_never_late() -> None:
     host.wall_ms += DAY_MS
     host.go_on(clock.clock_at(DAY_MS + 5_000) - host.seconds)
     assert DAY_MS + 4_990 <= clock.time_ms() <= DAY_MS + 5_000
+
+
+def following(host: Host) -> GroupClock:
+    """It has heard the time, which is that of its wall clock, and has stored it."""
+    clock = host.clock()
+    clock.follow(host.wall_ms, 1)
+    assert clock.to_store(ALWAYS) == (host.wall_ms, host.wall_ms)
+    return clock
+
+
+@pytest.mark.parametrize(
+    ("slack", "seconds", "set_ms", "stores"),
+    [
+        (WITH_A_COMMIT, 1, 20, False),
+        (WITH_A_COMMIT, 1, 21, True),
+        (WITH_A_COMMIT, 1.125, 0, True),
+        (ALONE, 99, 200, False),
+        (ALONE, 99, JUMP_MS, False),
+        (ALONE, 99, JUMP_MS + 1, True),
+    ],
+)
+def test_the_time_is_stored_just_beyond_each_slack(slack: Slack, seconds: float, set_ms: int, stores: bool) -> None:
+    clock = following(host := Host(DAY_MS))
+    host.go_on(seconds)
+    host.wall_ms += set_ms
+    assert clock.has_jumped() == (set_ms > JUMP_MS)
+    assert (clock.to_store(slack) is not None) == stores
+
+
+def test_a_small_correction_is_stored_when_it_has_settled() -> None:
+    clock = following(host := Host(DAY_MS))
+    host.wall_ms += 500
+    stored = []
+    for _ in range(3):
+        stored.append(clock.to_store(ALONE) is not None)
+        host.go_on(SETTLED_S / 2)
+    assert stored == [False, False, True]
+
+
+@pytest.mark.parametrize(("term", "ahead_ms", "taken"), [(1, 900, True), (1, 899, False), (2, -5000, True)])
+def test_a_heartbeat_is_too_late_only_if_no_leader_can_be_so_slow(term: int, ahead_ms: int, taken: bool) -> None:
+    clock = following(host := Host(DAY_MS))
+    host.go_on(2)
+    clock.follow(DAY_MS + ahead_ms, term)
+    assert clock.followed_ms() == DAY_MS + (ahead_ms if taken else 2000)

@@ -542,3 +542,58 @@ def test_a_replacement_does_not_inherit_what_the_lost_disk_had_acknowledged():
     lone.call("replace_member", 1, 102, 0)
     lone.ack(2, match=3)
     assert lone.state.commit == 2
+
+
+# --- rounds and times ------------------------------------------------------------------------------------------------
+
+
+def test_a_read_asks_only_one_follower_also_if_no_other_was_heard_lately():
+    lone = Lone().leading()
+    lone.beats(3, 2)
+    lone.call("read", "read")
+    assert lone.told(Heartbeat) == [2]
+
+
+def test_no_group_is_idle_if_the_settings_say_so():
+    lone = Lone(idle_heartbeat_s=0.125).leading()
+    lone.beats(9, 1, 2)
+    assert {beat.idle for beat in lone.wait(0.125)} == {False}
+
+
+def test_a_leader_wakes_when_its_save_becomes_slow_and_when_a_transfer_ends():
+    lone = Lone(storage_slow_s=1 / 64).leading()
+    lone.saves = False
+    lone.propose()
+    assert lone.core.deadline() == lone.now + 1 / 64
+    lone = Lone().leading()
+    lone.now += 1 / 64
+    lone.call("transfer", 1)
+    lone.wait(7 / 64)
+    lone.beats(7, 1)
+    assert lone.core.deadline() == lone.now + 1 / 64
+
+
+def test_a_failed_read_for_a_peer_that_was_streaming_is_not_repeated_at_once():
+    lone = behind(3)
+    lone.call("entries_read", EntriesWanted(1, 4), LogId(1, 3), (entry(1, 4),))
+    lone.ack(1, match=4)
+    lone.call("entries_read", EntriesWanted(1, 5), ZERO, ())
+    assert not lone.effects
+
+
+@pytest.mark.parametrize("match", [5, 7])
+def test_a_check_names_the_last_position_that_a_peer_has_acknowledged_whatever_comes_late(match):
+    lone = behind(5)
+    lone.ack(1, match=match)
+    lone.ack(1, match=5)
+    lone.answer(1, match=0, received=0)
+    assert [append.prev.index for append in lone.sent(AppendEntries) if not append.entries] == [match]
+
+
+def test_a_transfer_to_a_peer_that_is_gone_only_runs_out():
+    lone = Lone().leading()
+    member_rules.remove(lone.state, lone.state.role, 1, 0, lone.now)
+    lone.state.role.transfer_to, lone.state.role.transfer_until = 1, lone.now + 0.125
+    lone.settle()
+    lone.beats(1, 2)
+    assert lone.propose() == LogId(2, 4)

@@ -8,6 +8,7 @@ from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine
 from shardkv.raftlog.sessions import Sessions, apply_operation, counters, export_sessions, tally
 from shardkv.raftlog.types import LogId
+from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 
 SCOPE = b"scope"
@@ -80,3 +81,54 @@ def test_a_peer_that_has_just_started_drops_the_same_replies_as_one_that_has_cou
             assert now.level == 1 or size == 5 or kept <= 10_000 or kept <= before + size - 2_500
         books.settle()
         assert list(steady.scan(sessions.SESSIONS)) == list(restarted.scan(sessions.SESSIONS))
+
+
+@pytest.mark.parametrize(("size", "rows"), [(sessions.INLINE_BYTES, 1), (sessions.INLINE_BYTES + 1, 2)])
+def test_a_long_reply_has_a_row_of_its_own_until_it_is_acknowledged_and_moves_with_its_session(size, rows):
+    machine, first = Talker(), Operation(7, 1, 1, 0, b"%d" % size)
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        apply_operation(machine, txn, first, at(2))
+        exported = list(export_sessions(txn, SCOPE))
+        sessions.import_sessions(txn, b"moved", exported)
+        assert len(exported) == rows and sessions.lookup(txn, b"moved", first) == (bytes(size),)
+        assert tally(txn, b"moved") == (1, counters(txn, b"moved").hash) == (1, counters(txn, SCOPE).hash)
+        apply_operation(machine, txn, Operation(7, 2, 2, 0, b"1"), at(2))
+        assert kept_bytes(txn) == 0 and tally(txn, SCOPE) == (1, counters(txn, SCOPE).hash)
+
+
+@pytest.mark.parametrize("counted", [False, True])
+def test_long_replies_go_only_above_the_limit_and_then_a_quarter_of_it(monkeypatch, counted):
+    monkeypatch.setattr(sessions, "LONG_BYTES_MAX", 8 * 2000)
+    machine, kept = Talker(), []
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        books = Sessions(machine, txn)
+        for client in range(1, 11):
+            books = books if counted else Sessions(machine, txn)
+            books.apply(Operation(client, 1, 1, 0, b"2000"), at(2))
+            books.settle()
+            kept.append(kept_bytes(txn) // 2000)
+        assert kept[7:] == [8, 7, 8]
+        assert books.apply(Operation(1, 2, 2, 0, b"1"), at(2)) == bytes(1)
+
+
+def test_a_reply_whose_row_is_missing_is_damage():
+    machine, operation = Talker(), Operation(7, 1, 1, 0, b"2000")
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        apply_operation(machine, txn, operation, at(2))
+        txn.delete(sessions.SESSIONS, SCOPE + sessions.last_session(txn, SCOPE))
+        with pytest.raises(CorruptRecord, match="a reply is missing"):
+            apply_operation(machine, txn, operation, at(2))
+
+
+@pytest.mark.parametrize(("limit", "most"), [("CHANGED_MAX", 2), ("KEPT_BYTES", 2 * 37)])
+def test_changed_sessions_are_written_when_memory_has_too_many(monkeypatch, limit, most):
+    machine, written = Talker(), []
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        for client in range(1, 5):
+            apply_operation(machine, txn, Operation(client, 1, 1, 0, b"1"), at(2))
+        monkeypatch.setattr(sessions, limit, most)
+        books = Sessions(machine, txn)
+        for client in range(1, 5):
+            books.apply(Operation(client, 2, 1, 0, b"1"), at(2))
+            written.append(sum(len(row) > 37 for _, row in export_sessions(txn, SCOPE)))
+    assert written == [0, 0, 3, 3]

@@ -5,10 +5,21 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.raftlog import member_rules
+from shardkv.raftlog import features, member_rules
 from shardkv.raftlog import rsm as rsm_module
+from shardkv.raftlog.authors import own
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.raftlog.machine import Alarm, Applied, NotLeader, NotTaken, Operation, Unknown, encode_operations, plain
+from shardkv.raftlog.machine import (
+    Alarm,
+    Applied,
+    NotLeader,
+    NotTaken,
+    Operation,
+    Unknown,
+    decode_operations,
+    encode_operations,
+    plain,
+)
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -583,3 +594,133 @@ async def test_a_compaction_on_request_flushes_first_and_ignores_limits_and_peer
     assert await steps(4, prepare=True) == [False, True, True] and peer.stored == [4]
     await peer.hear(1, Heartbeat(3, 0))
     assert await steps(5) == [False] * 3 and peer.stored == [4]
+
+
+@pytest.mark.parametrize("step", ["snapshot.flip", "no state"])
+async def test_nothing_is_flushed_or_compacted_while_the_state_is_being_replaced(autojump_clock, step):
+    peer = LoneNode(flush_idle_s=0.125)
+    await peer.append(A)
+    if step == "no state":
+        assert peer.node.drop_state()
+    else:
+        peer.log.held = "snapshot.intent"
+        await peer.chunk(0, [B], [B])
+    await peer.wait(0.2)
+    peer.node.compact_to(2, False)
+    await peer.wait()
+    assert "flush" not in peer.store.steps
+
+
+@pytest.mark.parametrize("busy", ["compact", "snapshot.intent", "no state"])
+async def test_a_compaction_waits_for_the_last_one_and_for_a_new_state(autojump_clock, busy):
+    peer, begun = LoneNode(), []
+    await peer.append(A, B)
+    await peer.node.maintenance.all_flushed()
+    peer.log.held = busy
+    if busy == "compact":
+        peer.node.compact_to(2, False)
+    elif busy == "no state":
+        assert peer.node.drop_state()
+    else:
+        await peer.chunk(0, [C], [C])
+    peer.node.maintenance.before_compaction = lambda index, go: begun.append(index)
+    peer.node.compact_to(3, False)
+    if busy != "no state":
+        peer.node.limits = NodeLimits(log_bytes=0, keep_bytes=0)
+        peer.node.maintenance.compact()
+    assert not begun
+
+
+async def test_a_follower_keeps_the_part_of_the_log_that_has_the_entry_which_its_leader_names(autojump_clock):
+    peer, firsts = LoneNode(**SHORT), []
+    await peer.hear(1, Heartbeat(1, 0, keep_from=1))
+    for command in long_ones(15):
+        await peer.append(command)
+    for keep_from in (5, 10, 11, 0):
+        await peer.hear(1, Heartbeat(1, 0, keep_from=keep_from))
+        firsts.append(peer.stored[0])
+    assert firsts == [1, 6, 11, 16]
+
+
+async def test_a_flush_stores_the_time_and_shows_a_recorder_each_entry_once(autojump_clock):
+    def record(txn, entries, changes, store):
+        recorded.append([one.index for one in entries])
+        store()
+
+    peer, recorded = LoneNode(1), []
+    peer.node.rsm.record_flush = record
+    await peer.leading()
+    for command in (A, B):
+        await peer.write(command)
+        await peer.node.maintenance.all_flushed()
+    restarted = LoneNode(1, disks=[disk.copy() for disk in peer.disks])
+    assert recorded == [[1, 2, 3], [4]] and restarted.node.rsm.time_ms == peer.state.log.last_time_ms > 0
+
+
+async def test_a_follower_proposes_nothing_for_its_machine_and_a_leader_not_too_early(autojump_clock):
+    peer = await LoneNode().leading()
+    peer.machine.awaited = Alarm(peer.node.time_ms() + 200, b"ring")
+    await peer.write(A)
+    await peer.wait(0.19)
+    await peer.hear(1, Heartbeat(3, 0))
+    await peer.wait(0.3)
+    assert peer.state.log.last.index == 3 and peer.node.due() > peer.node.clock()
+
+
+async def test_a_wall_clock_that_is_set_is_stored_without_a_save_and_makes_an_entry_if_a_machine_waits(autojump_clock):
+    peer = await LoneNode(1).leading()
+    await peer.write(A)
+    peer.machine._alarm_checks_time, peer.machine._knows, peer.machine._state_replaced = True, None, None
+    peer.machine.awaited = Alarm(peer.node.time_ms() + 99_000, b"ring")
+    await peer.wait(0.5)
+    assert peer.rows == [A]
+    peer.wall_ahead_ms = 5000
+    await peer.wait(0.5)
+    with peer.log.engine.read() as txn:
+        stored = read_clock(txn, 1)
+    assert peer.rows == [A, b"ring"] and stored.wall_ms - stored.time_ms > 4000
+
+
+@pytest.mark.parametrize(("level", "token"), [(features.AUTHORS - 1, None), (features.AUTHORS, b"self")])
+async def test_an_entry_names_its_sender_from_the_level_on(autojump_clock, level, token):
+    peer = await LoneNode(1, level=level).leading()
+    at = peer.node.start(own(A))
+    assert decode_operations(peer.state.log.slice(at.index, at.index, 0)[0].data)[0].token == token
+
+
+async def test_a_new_leader_without_a_first_commit_waits_a_while_for_peers_without_space(autojump_clock):
+    peer = LoneNode(config={"storage_slow_s": 0.125})
+    peer.ignored = AppendEntries
+    await peer.leading()
+    peer.puppets.clear()
+    for sender in (1, 2):
+        await peer.hear(sender, HeartbeatReply(2, 0, no_space=True))
+    await peer.wait(0.2)
+    assert not peer.node.is_out_of_space()
+    await peer.wait(0.1)
+    assert peer.node.is_out_of_space()
+    await peer.hear(1, Heartbeat(3, 0))
+    peer.node.no_space = True
+    assert not peer.node.is_out_of_space()
+
+
+async def test_a_leader_that_hands_over_waits_until_another_peer_leads(autojump_clock):
+    async def take_over():
+        await peer.wait(0.1)
+        await peer.hear(1, Heartbeat(3, 0))
+
+    peer = await LoneNode().leading()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(take_over)
+        assert await peer.node.hand_over()
+
+
+async def test_a_peer_that_stops_applies_what_is_committed_first(autojump_clock):
+    peer = LoneNode(pending_bytes=0, flush_bytes=0)
+    peer.store.held = "flush"
+    await peer.append(A, B)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(peer.node.stop)
+        await peer.wait(0.1)
+        await peer.store.go_on()
+    assert peer.store.keys("rows@0") == [A, B]

@@ -67,6 +67,19 @@ async def test_a_small_read_is_made_while_its_round_is_out_and_a_large_result_is
     assert (first.made, first.got, second.made) == (made, [value], 1)
 
 
+async def test_a_read_needs_no_caller_and_results_of_a_lost_lead_make_room_for_new_ones(autojump_clock, monkeypatch):
+    monkeypatch.setattr(reads, "EARLY_READS", 1)
+    peer = await unconfirmed(lease=True)
+    Reader().ask(peer, early=True)
+    await peer.wait()
+    await peer.hear(1, Heartbeat(3, 0))
+    await peer.leading()
+    peer.puppets.clear()
+    peer.node.when_readable(peer.outcomes.append, print, early=True)
+    await peer.wait()
+    assert len(peer.outcomes) == 2  # for the lease, which there is not yet, and for the round
+
+
 @pytest.mark.parametrize("end", ["answered", "postponed"])
 async def test_only_so_many_results_are_kept_at_a_time(autojump_clock, monkeypatch, end):
     monkeypatch.setattr(reads, "EARLY_READS", 2)

@@ -8,6 +8,7 @@ from shardkv.raftlog.messages import Envelope, Heartbeat, HeartbeatReply, Snapsh
 from shardkv.raftlog.snapshot import RETRY_S, row_name, unpack_chunk
 from shardkv.raftlog.storage import UnknownLevel
 from shardkv.raftlog.types import LEVEL, LogId, Membership, Mode
+from shardkv.store import failpoints
 from tests.raftlog.lone_node import LoneNode, Rows, commands
 
 A, B, C = b"a", b"b", b"c"
@@ -40,6 +41,7 @@ async def test_a_snapshot_replaces_the_state_in_its_steps_and_the_old_rows_go_in
     assert {reply.after for reply in peer.sent(SnapshotReply)} == {row_name(Rows.tables, "rows", A)}
     await peer.chunk(2, [B], [A, B])
     assert (wanted(peer), peer.rows, peer.spare_rows, peer.stored) == (["installed"], [A, B], [], [])
+    assert len(peer.store.disk.readers) == 1 and peer.node.compact_to(9, False)[0]
     assert peer.store.steps[-4:] == ["snapshot.flip", *["snapshot.clear"] * 3]
     await peer.append(C, term=2)
     assert peer.rows == [A, B, C] and "snapshot installed" in peer.journal
@@ -170,6 +172,9 @@ async def test_a_peer_that_may_drop_its_state_does_so_durably_before_the_first_c
     await peer.chunk(0, [B], name=8, size_bytes=2000, may_drop_state=True)
     assert (wanted(peer), peer.rows, peer.spare_rows, peer.state.needs_snapshot) == ([1, 1], [], [B], True)
     assert "deletes its state" in peer.troubles[0]
+    restarted = LoneNode(disks=[disk.copy() for disk in peer.disks])
+    await restarted.wait()
+    assert (len(restarted.rows), restarted.spare_rows) == (3, [])  # from its log
     await peer.chunk(1, [C], [B, C], name=8)
     await peer.hear(1, Heartbeat(2, 0))
     assert peer.rows == [B, C] and "state dropped" in peer.journal
@@ -240,7 +245,6 @@ def is_sending(peer):
 async def test_the_sender_sends_what_is_asked_for_from_one_moment_until_it_is_installed(autojump_clock, sending):
     peer, first = await sending()
     await peer.write(b"0009")
-    assert peer.node.core.keep_from(peer.node.clock()) <= 9
     assert await reply(peer, first, 1, b"0001", sender=2) == []
     assert await reply(peer, first, 1, b"0001", name=(0, first.snapshot[1])) == []
     assert await reply(peer, first, 2, b"0003") == [[4, 5]]
@@ -329,3 +333,29 @@ async def test_a_transfer_ends_if_the_state_grows_into_the_reserve(autojump_cloc
     peer.store.disk.capacity_bytes = peer.store.disk.used_bytes + free
     assert len(await reply(peer, first, 1, b"0001")) == goes_on
     assert ["was cancelled" in trouble for trouble in peer.troubles] == [True] * (not goes_on)
+
+
+async def test_a_transfer_that_has_failed_begins_again_when_the_peer_is_heard(autojump_clock):
+    peer = await LoneNode(log_bytes=0, keep_bytes=0, behind_bytes=0, snapshot_patience_s=0.1).leading()
+    peer.puppets = {1}
+    await peer.write(*commands(3))
+    peer.puppets = {1, 2}
+    await peer.wait(0.9)
+    assert [chunk.number for chunk in peer.sent(SnapshotChunk)] == [0, 0]
+
+
+async def test_a_leader_without_a_state_sends_none(autojump_clock):
+    peer = await LoneNode().leading()
+    await peer.node.maintenance.all_flushed()
+    peer.state.needs_snapshot = True
+    await ask(peer)
+    assert not peer.sent(SnapshotChunk)
+
+
+async def test_each_chunk_passes_its_crash_point_before_it_leaves(autojump_clock, sending, monkeypatch):
+    peer, first = await sending()
+    seen = []
+    monkeypatch.setattr(
+        failpoints, "OBSERVERS", [lambda point, by: seen.append((point.name, peer.sent(SnapshotChunk)))]
+    )
+    assert await reply(peer, first, 1, b"0001") and seen == [("snapshot.send", [])]

@@ -28,7 +28,7 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.membership import DiskIds, decode_disk_ids, read_disk_ids
-from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, bootstrap_entry
+from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotEngine, bootstrap_entry, state_tables
 from shardkv.raftlog.types import (
     LEVEL,
     MAX_ENTRY_BYTES,
@@ -42,6 +42,7 @@ from shardkv.raftlog.types import (
     Mode,
 )
 from shardkv.raftlog.window import Window
+from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from tests.raftlog.core_disk import membership_of
 from tests.raftlog.lone_core import TIMES, entry
@@ -231,3 +232,17 @@ def test_a_window_grows_with_fast_answers_and_shrinks_only_with_slow_ones():
         window.took(size, seconds)
         sizes.append(window.size_bytes)
     assert sizes == [200, 200, 300, 1000, 50, 10]
+
+
+def test_a_slot_reads_and_writes_only_its_own_tables_and_its_engine_stays_open():
+    disk = MemoryDisk(state_tables(["rows"]))
+    live, spare = (SlotEngine(MemoryEngine(disk), ("rows",), slot) for slot in (0, 1))
+    with live.write() as txn:
+        txn.put("rows", b"a", b"1")
+        txn.put("rows", b"b", b"2")
+        assert txn.delete("rows", b"a") and txn.delete_range("rows", b"c", None) == 0
+    live.close()
+    assert (live.size_bytes(["rows"]), spare.size_bytes(["rows"])) == (live.info().used_bytes, 0)
+    live.fence()
+    with pytest.raises(EngineFenced):
+        live.info()
