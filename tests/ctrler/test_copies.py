@@ -198,3 +198,13 @@ async def test_of_more_shards_than_move_at_once_a_frozen_one_is_among_the_first(
     slowly(rig[2], InstallChunk, MOVES_AT_ONCE, 1)
     await rig.begin(controller.init_controller)
     assert {one.shard for one in rig[2].got(InstallChunk)} == {*range(MOVES_AT_ONCE - 1), MOVES_AT_ONCE}
+
+
+@on_fakes
+async def test_the_writes_of_the_last_moment_are_sent_after_the_freeze_without_a_rest(rig):
+    controller = await with_pages(rig, 3, row=REST_BYTES)
+    rig[1].before(Freeze, lambda: rig[1].fill(0, 4, REST_BYTES) and setattr(rig[2], "busy", True))
+    rig[1].after(Freeze, lambda: slowly(rig[2], LiveChunk, 2, 0.5))
+    began = trio.current_time()
+    assert await controller.move(0, 2) == 2
+    assert (rig[2].rows(0), rig.warnings, trio.current_time() - began) == (4, [], pytest.approx(1, abs=0.1))

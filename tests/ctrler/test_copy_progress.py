@@ -175,10 +175,10 @@ def test_pages_that_wait_for_a_frozen_shard_lead_to_a_fallback_but_much_later():
 
 def test_after_a_page_without_rows_the_rows_come_first():
     copy, turns = live_copy(), []
-    for page in (DELETES, ROWS, DELETES):
+    for page in (DELETES, ROWS, START_AGAIN, DELETES, FROZEN_AFTER[b""]):
         copy.page_read(page)
         turns.append(copy.rows_first)
-    assert turns == [True, False, True]
+    assert turns == [True, False, False, True, True]
 
 
 def test_only_the_events_of_the_table_end_an_action():
@@ -234,6 +234,18 @@ def test_only_the_last_catching_up_is_limited_to_a_few_pages():
     copy.pages_ended(0.0)
     copy.reserved(waited=False)
     assert [copy.reads_on(ROWS, count, 0.0) for count in (URGENT_PAGES - 1, URGENT_PAGES)] == [True, False]
+
+
+def test_only_a_copy_that_has_caught_up_twice_is_frozen():
+    copy, actions = live_copy(), []
+    for page in (CAUGHT_UP, None, ROWS, CAUGHT_UP, None, CAUGHT_UP):
+        if page is None:
+            copy.reserved(waited=False)
+        else:
+            copy.page_sent(page, LIVE, None, PAGE)
+            copy.pages_ended(0.0)
+        actions.append(copy.action.name)
+    assert actions == ["RESERVE", "CATCH_UP", "COPY_LIVE", "RESERVE", "CATCH_UP", "FREEZE"]
 
 
 def test_a_copy_that_has_begun_stays_live_and_keeps_its_phase_if_the_shard_shrinks():

@@ -143,3 +143,27 @@ async def test_a_group_without_addresses_is_silent_and_a_retired_one_refuses_sha
     assert trio.current_time() - began == pytest.approx(3)
     await controller.change_repairs(lambda repairs: repairs._replace(retired=frozenset([1])))
     assert "it is given up" in (await (await controller.directory.group(1)).command(PROBE, deadline_s=3))[1]
+
+
+@on_fakes
+async def test_the_first_level_with_identities_gives_them_to_old_members_and_frees_them(rig):
+    rig.solo.level = features.IDENTITIES - 1
+    controller = await rig.cluster(1, 2)
+    rig.solo.level = rig[1].box.level = rig[2].box.level = features.IDENTITIES
+    assert await controller.directory.nameless() == [1, 2]
+    rig.new_group(2, "twin")
+    with pytest.raises(Refused, match="has shown that it belongs"):
+        await controller.directory.report(2, {"server-2-0": "twin"})
+    await controller.leave([2])
+    await controller.directory.report(2, {"server-2-0": "twin"})
+    assert await controller.join({2: ["twin"]}) == 3
+
+
+@on_fakes
+async def test_a_group_that_is_no_member_gets_no_identity_and_a_silent_member_without_one_may_move(rig):
+    rig.solo.level = features.IDENTITIES - 1
+    controller = await rig.cluster(1)
+    rig.solo.level, rig[1].addresses = features.IDENTITIES, ["new"]
+    for gid, address in ((2, "at-2"), (2, "other"), (1, "new")):
+        await controller.directory.report(gid, {f"server-{gid}-0": address})
+    assert (await known(controller, 1), rig[2].asked) == (["new"], [])

@@ -11,7 +11,7 @@ from shardkv.ctrler.api import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
 from shardkv.ctrler.rebuild import HEAR_S, Rebuild, Unclear, decide
-from shardkv.ctrler.recovery import pass_on, recorded, recover, retire
+from shardkv.ctrler.recovery import need_all_left_out, pass_on, recorded, recover, retire
 from shardkv.ctrler.repairs import GAP
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
@@ -207,6 +207,15 @@ async def test_a_recovery_that_another_controller_cancels_keeps_what_is_installe
         await install(controller, 3)
     assert "cancelled" in str(await job.end(1))
     assert ((await rig.config()).shards, (await controller.status()).steps) == ((1, 1, 1, 2), ())
+
+
+@on_fakes
+async def test_a_cancelled_recovery_leaves_a_shard_with_the_member_that_serves_it_already(rig):
+    controller = await frozen_copy_of_a_lost_shard(rig)
+    job = await recovery(rig, controller, order(2, held={0: 1}))
+    await controller.cancel()
+    assert "cancelled" in str(await job.end())
+    assert ((await rig.config()).shards, rig[1].rows(0)) == ((1, 2, 1, 2), 1)
 
 
 @on_fakes
@@ -455,6 +464,7 @@ async def test_groups_that_are_left_out_wait_for_another_rebuild_or_one_recovery
         await give_up(controller, 3)
     with pytest.raises(Refused, match=r"needs group [34], which is lost"):
         await controller.leave([4])
+    need_all_left_out([3, 4], await rig.config(), rig.solo.repairs())
     await controller.move(0, 2)
     await give_up(controller, 1)
     await rebuild(rig, 2, 3, 4)
@@ -496,6 +506,7 @@ def deleted(num, to=None, brought_by=0):
         ([deleted(5, 0, 1)], [9], 9),
         ([deleted(5, 2, 1), None], [], None),
         ([None], [], None),
+        ([frozen(5, 2), None], [], None),
         ([frozen(5, 2), deleted(5)], [9], 1),
         ([frozen(5, 2), deleted(4)], [], None),
         ([frozen(5, 2), deleted(6)], [], 1),

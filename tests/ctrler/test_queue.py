@@ -22,7 +22,7 @@ from shardkv.ctrler.service import (
     configuration,
 )
 from shardkv.peer.calls import Checker
-from shardkv.protocol import DeleteShard, Freeze, Identify, Method, Put
+from shardkv.protocol import DeleteShard, Freeze, Identify, Install, Method, Put
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Unknown
 from shardkv.raftlog.net.access import Role
@@ -452,3 +452,25 @@ async def test_a_damaged_record_is_refused_and_a_follower_still_names_the_leader
     assert ("damaged" in configuration(rig.solo.view, 4)) == (key != TOKENS)
     await rig.solo.lead(False)
     assert peer.send(*call).body == ELSEWHERE
+
+
+@on_fakes
+async def test_a_query_has_a_next_configuration_only_while_a_change_runs(rig):
+    peer = await started(rig)
+    assert await peer.ask(Control.REQUEST, b"r") == [0, "unknown", 0, ""]
+    await peer.ask(Control.INIT, b"r", [[1, ["at-1"]]])
+    assert [configuration(rig.solo.view, 4)[key] for key in ("num", "next")] == [1, None]
+    assert (await peer.ask(Control.QUERY, 0))[3] == []
+    await rig.post((await rig.config()).leave([1]))
+    assert [configuration(rig.solo.view, 4)[key] for key in ("num", "next")] == [1, 2]
+
+
+@on_fakes
+async def test_the_status_counts_the_shards_that_have_moved_and_lists_those_under_way(rig):
+    peer = await started(rig, 1, 2)
+    for shard in (0, 2):
+        rig[1].fill(shard, 1, 100)
+    rig[2].before(Install, None, trio.sleep_forever)
+    await peer.ask(Control.LEAVE, b"r", [1])
+    status = await peer.status()
+    assert (status["moved"][0], [row[1] for row in status["copies"]], len(status["steps"])) == (1, ["frozen"], 1)

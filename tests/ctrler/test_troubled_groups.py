@@ -436,3 +436,56 @@ async def test_the_history_and_an_old_configuration_do_not_show_the_running_chan
     assert (routing.current.num, routing.next, routing.addresses) == (1, None, {1: ("at-1",)})
     assert (await controller.query(0)).current == ShardConfig.initial(4)
     assert [one.config.num for one in await controller.history(0)] == [1, 2]
+
+
+@on_fakes
+async def test_a_refusal_is_no_error_while_a_member_has_not_heard_of_the_last_cleanup(rig):
+    controller = await rig.cluster(1, 2, 3)
+    rig[3].before(DeleteShard, stop(rig[3]))
+    await controller.move(2, 1)
+    rig[1].before(Freeze, NO, NO, NO)
+    assert await controller.move(0, 2) == 3
+
+
+@on_fakes
+async def test_a_refusal_is_no_trouble_if_another_controller_has_cancelled_the_change(rig):
+    controller = await rig.cluster(1, 2)
+
+    async def cancel_and_refuse():
+        await rig.controller().cancel()
+        return NO
+
+    rig[1].before(Freeze, NO, cancel_and_refuse)
+    with pytest.raises(Refused, match=r"change 2 was cancelled$"):
+        await controller.move(0, 2)
+
+
+@on_fakes
+async def test_an_emptied_target_counts_as_silent_when_it_is_to_withdraw_a_shard(rig):
+    controller = await rig.cluster(1, 2)
+    await rig.post((await rig.config()).move(0, 2), installs=frozenset([0]), cancelled=Cancel.YES)
+    rig[2].wipe()
+    job = await rig.begin(controller.init_controller, wait_s=SILENCE_S + 2)
+    assert "may already serve shard 0" in (await controller.status()).trouble
+    await rig.controller().cancel(Cancel.ACCEPT_LOSS)
+    assert (await job.end()).current.shards == (1, 2, 1, 2)
+
+
+@on_fakes
+async def test_a_silent_source_does_not_cancel_a_live_copy(rig):
+    controller = await rig.cluster(1, 2, page_bytes=1000)
+    rig[1].fill(0, 2, 900)
+    rig[1].before(Freeze, stop(rig[1]))
+    move = await rig.begin(controller.move, 0, 2, wait_s=2 * SILENCE_S)
+    rig[1].down = False
+    assert await move.end() == 2
+
+
+@on_fakes
+async def test_a_leave_of_the_last_group_that_an_operator_cancels_blames_no_keys(rig):
+    controller = await rig.cluster(1)
+    rig[1].after(Freeze, trio.sleep_forever)
+    leave = await rig.begin(controller.leave, [1])
+    await controller.cancel()
+    assert str(await leave.end()) == "change 2 was cancelled"
+    assert await rig.owners() == (1, 1, 1, 1)

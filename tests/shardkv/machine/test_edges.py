@@ -4,10 +4,11 @@ import pytest
 
 from shardkv.codes import Code
 from shardkv.config import MAX_SHARDS
-from shardkv.limits import CLOCK_GAP_MS, MAX_PAGE_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES
+from shardkv.limits import CLOCK_GAP_MS, MAX_ENTRIES_BYTES, MAX_PAGE_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GROUP, GroupMachine
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.pages import SESSION, check_entry
 from shardkv.protocol import (
     IF_EARLIER,
     IF_LATER,
@@ -20,12 +21,14 @@ from shardkv.protocol import (
     GetStep,
     Identify,
     ListShards,
+    LiveChunk,
     Method,
     Put,
     SetStep,
     Transact,
 )
-from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.codec import CodecError, dumps
+from shardkv.shard_copy import live_position
 from shardkv.store.engine import CorruptRecord
 from tests.shardkv.boxes import Box, install_empty
 
@@ -171,3 +174,29 @@ def test_a_server_without_shards_has_no_identity_and_lists_none():
 )
 def test_no_read_is_answered_for_a_shard_that_is_not_served(call):
     assert Box(GroupMachine(1)).read(*call) == [Code.WRONG_GROUP, 0, None, None]
+
+
+def test_a_live_copy_starts_again_only_so_often_and_not_from_a_frozen_position(monkeypatch):
+    monkeypatch.setattr("shardkv.machine.group_machine.RESTARTS_MAX", 2)
+    box, live = Box(GroupMachine(1)), live_position(b"", 1)
+    codes = []
+    for _ in range(3):
+        box.do(LiveChunk(0, 2, b"", live, b"", b""))
+        codes.append(box.do(LiveChunk(0, 2, live, b"", b"", b""))[0])
+    assert codes == [Code.OK, Code.OK, Code.REFUSED]
+    assert box.read(Method.READ_LIVE, 0, 2, b"\0k", 99, False)[0] == Code.BAD_REQUEST
+
+
+def test_the_reply_that_a_session_keeps_may_fill_a_chunk():
+    check_entry(SESSION + bytes(16), bytes(MAX_ENTRIES_BYTES), 0, 1)
+    with pytest.raises(CodecError, match="a reply of"):
+        check_entry(SESSION + bytes(16), bytes(MAX_ENTRIES_BYTES + 1), 0, 1)
+
+
+def test_keys_still_expire_after_too_many_starts_were_dropped(monkeypatch):
+    monkeypatch.setattr("shardkv.machine.expiry.STARTS_MAX", 0)
+    box = Box(KvMachine())
+    do(box, SetStep(b"{k}1", b"v", 1), SetStep(b"{k}2", b"v", 2))
+    for left in (1, 0):
+        box.time_ms += 1
+        assert (box.do(Expire()), box.rows()) == ([Code.OK, False], left)
