@@ -192,8 +192,7 @@ scenarios: setup ## Run the labs' tests by name, all of them in all variants
 coverage: setup pure ## Print which branches of raftlog, ctrler and shardkv/machine `make test` misses
 	@rm -f build/coverage/data* $(if $(ARGS),,build/coverage/reach.json)
 	$(PY) -m pytest -p tests.mistakes.recording -m "$(TESTS)" -n $(WORKERS) --dist loadgroup \
-		--cpu-times=build/coverage/times.tsv $(ARGS)
-	@$(PY) -m tests.mistakes.reach
+		--cpu-times=build/coverage/times.tsv $(ARGS); tests=$$?; $(PY) -m tests.mistakes.reach && exit $$tests
 
 mistakes: setup pure ## Try random mistakes in those folders, after `make coverage`; ARGS="--since main" for a change
 	$(PY) -m tests.mistakes $(ARGS)
