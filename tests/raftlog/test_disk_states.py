@@ -7,6 +7,7 @@ import pytest
 from shardkv.raftlog import features, storage
 from shardkv.raftlog.codec import dumps, pack_entry, pack_hard_state
 from shardkv.raftlog.group_clock import StoredTime
+from shardkv.raftlog.membership import fill_log_forming
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.start_facts import FACTS, REPAIRS_MAX, StartFacts, facts_in
 from shardkv.raftlog.storage import (
@@ -34,7 +35,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import LEVEL, ZERO, LogId, Member, Membership, Mode
 from shardkv.store import failpoints
 from shardkv.store.engine import CorruptRecord
-from shardkv.store.memory_engine import MemoryEngine
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import PLAIN_VERSION, Stamp, read_stamp, write_stamp
 from tests.raftlog.used_disk import HARD, MEMBERS, Disk, entry, last
 
@@ -171,6 +172,22 @@ def test_a_start_refuses_and_changes_nothing(case):
     with pytest.raises(error, match=said):
         disk.recover()
     assert disk.log.last_txnid == before
+
+
+@pytest.mark.parametrize(
+    ("fill", "mode", "end"),
+    [
+        (written(storage.fill_log, MEMBERS), Mode.VOTER, 1),
+        (written(fill_log_forming, MEMBERS, 0, 7), Mode.FORMING, 1),
+        (written(storage.fill_log_recovering, END), Mode.RECOVERING, 0),
+    ],
+)
+def test_a_new_disk_needs_no_repair(fill, mode, end):
+    disk = Disk(applied=0)
+    disk.log = MemoryDisk(storage.LOG_TABLES)
+    fill(disk)
+    initial = disk.recover()
+    assert (initial.repaired, initial.boot, initial.hard.mode, last(initial)) == ((), 1, mode, end)
 
 
 def test_a_peer_that_began_alone_gets_its_entries_back_from_those_that_have_joined():

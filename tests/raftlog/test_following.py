@@ -98,6 +98,7 @@ def test_a_pre_candidate_that_votes_for_another_peer_gives_up():
     lone = Lone(hard=HardState(2, commit=1))
     lone.time_out()
     assert lone.hear(1, RequestVote(2, FIRST)) == [VoteReply(2, True)] and lone.notes == ["vote", "follow"]
+    assert lone.saved.vote == 1
     assert not lone.hear(2, VoteReply(3, True, pre=True)) and lone.state.term == 2
     assert lone.hear(1, RequestVote(2, FIRST)) == [VoteReply(2, True)] and not lone.saved
 
@@ -209,15 +210,66 @@ def test_the_only_voter_with_a_learner_goes_on_alone_when_it_loses_a_leader():
     assert lone.leads
 
 
-def test_a_loss_of_an_earlier_term_gives_no_turn():
-    lone = Lone()
+def lost(voters=3):
+    lone = Lone(voters)
     lone.hear(1, Heartbeat(1, 0, no_lease=True))
     lone.call("unreachable", 1)
-    assert lone.told(LeaderLost) == [2]
+    assert [one.to for one in lone.got("send")] == [*range(2, voters)]
+    return lone
+
+
+def test_a_loss_of_an_earlier_term_gives_no_turn():
+    lone = lost()
     lone.hear(2, LeaderLost(1, FIRST))
-    lone.hear(2, LeaderLost(2, FIRST))
     lone.hear(1, LeaderLost(2, FIRST))
     assert not lone.wait(0)
+
+
+def test_a_second_turn_asks_again_those_that_have_refused_and_keeps_the_votes():
+    lone = lost(5)
+    for peer in (2, 3):
+        lone.hear(peer, LeaderLost(1, FIRST))
+    lone.wait(0)
+    lone.hear(2, VoteReply(2, True, pre=True))
+    lone.hear(3, VoteReply(1, False, pre=True))
+    lone.call("unreachable", 1)
+    lone.wait(0)
+    assert lone.told(RequestVote) == [1, 3, 4]
+
+
+@pytest.mark.parametrize(
+    ("has_lost", "own", "last", "then"),
+    [
+        (True, RaftRole.PRE_CANDIDATE, LogId(1, 2), RaftRole.FOLLOWER),
+        (True, RaftRole.PRE_CANDIDATE, FIRST, RaftRole.PRE_CANDIDATE),
+        (False, RaftRole.PRE_CANDIDATE, LogId(1, 2), RaftRole.PRE_CANDIDATE),
+        (True, RaftRole.CANDIDATE, LogId(1, 2), RaftRole.CANDIDATE),
+    ],
+)
+def test_only_a_pre_vote_after_a_lost_leader_is_withdrawn_for_a_better_one(has_lost, own, last, then):
+    lone = lost() if has_lost else Lone()
+    lone.time_out()
+    if own is RaftRole.CANDIDATE:
+        lone.hear(2, VoteReply(2, True, pre=True))
+    assert lone.hear(2, RequestVote(3, last, pre=True))[0].granted and role(lone) is then
+
+
+def test_a_follower_of_an_idle_group_asks_its_leader_before_a_pre_vote_unless_it_has_lost_it():
+    lone, asked = Lone(), RequestVote(2, FIRST, pre=True)
+    lone.hear(1, Heartbeat(1, 0, idle=True, no_lease=True))
+    lone.now += 0.75
+    assert lone.hear(2, asked) == [HeartbeatReply(1, 0)] and not lone.hear(2, asked)
+    assert lone.hear(2, RequestVote(1, FIRST)) == [VoteReply(1, False)]
+    lone.call("unreachable", 1)
+    assert lone.hear(2, asked) == [VoteReply(2, True, pre=True)]
+    lone.hear(1, Heartbeat(1, 0, idle=True))
+    assert lone.hear(2, RequestVote(1, FIRST)) == [VoteReply(1, False)]
+
+
+def test_a_peer_that_is_alone_leads_at_once_also_after_a_restart():
+    lone = Lone(1, boot=2)
+    lone.wait(0)
+    assert lone.leads
 
 
 # --- appends ---------------------------------------------------------------------------------------------------------
@@ -323,6 +375,11 @@ def test_no_snapshot_is_installed_by_a_leader_or_in_a_term_that_is_not_durable_a
     assert not leader.core.drop_state() and not candidate.core.drop_state()
     assert [lone.core.begin_install(at) for lone in (leader, unsaved, candidate)] == [False, False, True]
     assert role(candidate) is RaftRole.FOLLOWER
+
+
+def test_a_snapshot_is_needed_only_beyond_the_commit_index():
+    lone = Lone(terms=(1, 1), hard=HardState(1, commit=2))
+    assert [lone.core.begin_install(LogId(1, index)) for index in (2, 3)] == [False, True]
 
 
 def test_a_peer_without_a_state_applies_nothing_and_takes_any_snapshot_from_which_its_log_goes_on():
@@ -435,6 +492,25 @@ def test_a_leader_that_is_answered_what_it_has_never_sent_resigns_and_drops_its_
     lone.propose()
     lone.hear(1, reply)
     assert (lone.leads, lone.state.went_back, lone.last) == ((False, True, 2) if resigns else (True, False, 3))
+    assert [effects.save.first for effects in lone.effects if effects.save] == [3] * resigns
+
+
+def test_only_the_refusal_of_the_last_check_makes_a_leader_forget_what_a_peer_has_acknowledged():
+    lone, checks = Lone().leading(), []
+    for _ in range(2):
+        lone.propose()
+        lone.ack(1)
+        lone.answer(1, match=0, received=0)
+        checks += lone.sent(AppendEntries)
+    assert [check.prev.index for check in checks] == [3, 4]
+    assert [len(lone.hear(1, AppendReply(2, None, 3, 2, context=check.context))) for check in checks] == [0, 1]
+
+
+@pytest.mark.parametrize(("term", "match"), [(2, None), (3, 2)])
+def test_other_data_at_a_position_ends_the_term_only_of_the_leader_that_made_it(term, match):
+    lone = Lone(terms=(2,))
+    (reply,) = lone.hear(1, AppendEntries(term, FIRST, (entry(2, 2, b"other"),), 0))
+    assert (lone.state.term, reply.match) == (3, match)
 
 
 def test_a_leader_fills_an_old_copy_once_and_not_while_it_hands_over():

@@ -168,8 +168,10 @@ async def test_a_new_peer_waits_for_members_that_are_silent_or_answer_nonsense(a
         for answers[2] in (CallFailed("down", sent=False), ["nonsense"], new(1).encode()):
             await peer.wait(0.25)
             assert (formation.waits_for, formation.disk_ids) == ((2,), ALONE)
-        answers[2] = LISTED.encode()
+        answers[2], peer.log.held = LISTED.encode(), "form"
         await peer.wait(0.25)
+        assert formation.disk_ids == ALONE
+        await peer.log.go_on()
         assert (formation.disk_ids, peer.log.steps) == (LISTED, ["form"])
         answers[2] = FORMED.encode()
     assert peer.state.mode is Mode.VOTER and peer.log.steps.count("form") == 1

@@ -132,3 +132,26 @@ def test_changed_sessions_are_written_when_memory_has_too_many(monkeypatch, limi
             books.apply(Operation(client, 2, 1, 0, b"1"), at(2))
             written.append(sum(len(row) > 37 for _, row in export_sessions(txn, SCOPE)))
     assert written == [0, 0, 3, 3]
+
+
+def test_a_session_is_read_again_if_its_row_has_changed_and_counted_only_if_it_is_one():
+    machine, first, second = Talker(), Operation(7, 1, 1, 0, b"1"), Operation(7, 2, 1, 0, b"2")
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        books = Sessions(machine, txn)
+        books.apply(first, at(2))
+        books.settle()
+        assert sessions.lookup(txn, SCOPE, second) is None
+        apply_operation(machine, txn, second, at(2))
+        assert (books.apply(second, at(2)), machine.applied) == (bytes(2), 2)
+        txn.put(sessions.SESSIONS, SCOPE + sessions.last_session(txn, SCOPE), b"cut off")
+        with pytest.raises(CorruptRecord):
+            tally(txn, SCOPE)
+
+
+@pytest.mark.parametrize(("late", "client", "seen"), [(True, 8, 0), (False, 8, 1), (True, 0, 1)])
+def test_a_command_sees_the_sessions_before_it_unless_its_machine_needs_none(late, client, seen):
+    machine = Talker()
+    machine.settles_late, machine.apply = late, lambda txn, *_: bytes(counters(txn, SCOPE).sessions)
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        books = Sessions(machine, txn)
+        assert [len(books.apply(Operation(one, 1, 1, 0, b""), at(2))) for one in (7, client)] == [0, seen]

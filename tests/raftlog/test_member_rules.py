@@ -137,6 +137,15 @@ def test_a_learner_stays_one_in_a_full_group_and_below_the_level(voters, level):
     assert lone.last == 2
 
 
+def test_a_learner_without_a_record_gets_one_with_its_next_disk_and_then_votes():
+    lone = Lone(3, 1).leading()
+    add(lone, NEW, disk(7))
+    assert lone.state.membership.addition_of(3).disk == GIVEN_UP
+    add(lone, NEW, disk(7))
+    lone.ack(3)
+    assert has_voter_3(lone)
+
+
 def test_a_disk_that_was_given_up_and_comes_back_is_shut_out_instead_of_promoted():
     lone = Lone().leading()
     for new, asked in [(NEW, ASKED), (NEW, disk(7)), (Member(3, 104), disk(8))]:

@@ -9,7 +9,7 @@ from shardkv.raftlog.snapshot import RETRY_S, row_name, unpack_chunk
 from shardkv.raftlog.storage import UnknownLevel
 from shardkv.raftlog.types import LEVEL, LogId, Membership, Mode
 from shardkv.store import failpoints
-from tests.raftlog.lone_node import LoneNode, Rows, commands
+from tests.raftlog.lone_node import LoneNode, Rows, commands, hash_of
 
 A, B, C = b"a", b"b", b"c"
 
@@ -201,6 +201,12 @@ async def test_a_snapshot_that_outgrows_its_estimate_is_given_up_and_needs_more_
     await peer.wait(RETRY_S + 1)
     await peer.chunk(0, [A], [A], size_bytes=1000)
     assert peer.rows == [A]
+
+
+async def test_a_snapshot_brings_the_time_of_the_group(autojump_clock):
+    peer = LoneNode()
+    await peer.chunk(0, [], [A], data=dumps([hash_of([A]), 5000, [["rows", A, A]]]))
+    assert peer.node.rsm.time_ms == 5000
 
 
 async def test_a_receiver_holds_no_old_view_of_its_state(autojump_clock):
