@@ -7,8 +7,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
+from weakref import WeakSet
 
 from shardkv.client.background import Background, nothing
+from shardkv.store.process_local import ProcessLocal
 
 C = TypeVar("C")
 T = TypeVar("T")
@@ -38,6 +40,7 @@ class Presence(Generic[C]):
     def here(self) -> Present[C]:
         """That of this process. It may not be open."""
         process = os.getpid()
+        _used().add(self)
         present = self._by_process.get(process) or self._by_process.setdefault(process, self._make())
         if self._is_closed:  # afterwards, so `close` cannot miss a new one
             raise RuntimeError("this client is closed")
@@ -71,6 +74,17 @@ class Presence(Generic[C]):
         garbage, so it lives until they all have run."""
         if vars(self).get("_by_process") and not self.is_kept:
             self._last = _Closer([present.background for present in self._by_process.values()])
+
+
+def _forked(presences: WeakSet[Presence[Any]]) -> None:
+    """Keep the clients of earlier processes under other keys: a later process may get the id of one that has ended."""
+    for presence in presences:
+        for process, present in presence._by_process.copy().items():
+            if process != os.getpid():  # another thread may have made its first call meanwhile
+                presence._by_process[-id(present)] = presence._by_process.pop(process)
+
+
+_used = ProcessLocal(WeakSet[Presence[Any]], _forked)
 
 
 @dataclass(slots=True)

@@ -79,3 +79,27 @@ in_a_child(lambda: kv.add("n"))
 def test_the_error_says_if_py_lmdb_has_dropped_its_private_name(tmp_path):
     (refused,) = said(BEGINNING + WITHOUT_THE_NAME, tmp_path).splitlines()
     assert "lacks the private `lmdb._envid._file_key`" in refused
+
+
+WITH_A_REUSED_ID = """
+import os, sys
+ids = [os.getpid()]
+os.getpid = lambda: ids[-1]
+import shardkv
+
+kv = shardkv.connect_sync(sys.argv[1], deadline_s=60)
+kv.add("n")
+for child_id in (1, ids[0]):  # the child makes no call, and the grandchild has the id of the first process
+    os.register_at_fork(before=lambda: ids.append(child_id))
+    if os.fork():
+        os._exit(os.wait()[1] != 0)
+print(kv.add("n"))
+"""
+
+
+def test_a_grandchild_with_the_id_of_the_first_process_has_its_own_client():
+    cluster = Cluster()
+    try:
+        assert said(WITH_A_REUSED_ID, cluster.address) == "2\n"
+    finally:
+        cluster.end()
