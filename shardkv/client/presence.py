@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -69,10 +70,10 @@ class Presence(Generic[C]):
             present.background.close()
         self.is_kept = True  # only now: after Ctrl-C in here, `__del__` still has to close it
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """In a cycle of garbage, other finalizers may run after this one, and use the client. A new object is no part of that
-        garbage, so it lives until they all have run."""
-        if vars(self).get("_by_process") and not self.is_kept:
+        garbage, so it lives until they all have run. At the exit, the loop has ended, and globals may be gone."""
+        if not is_finalizing() and vars(self).get("_by_process") and not self.is_kept:
             self._last = _Closer([present.background for present in self._by_process.values()])
 
 

@@ -13,6 +13,7 @@ from shardkv.codes import Code
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import Request
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
+from tests.support.client_programs import said
 
 FORKED = """
 import ctypes, os, sys
@@ -59,3 +60,16 @@ async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_it
     sessions, connections = zip(*puts.values(), strict=True)
     for first, child, parent in (sessions, connections):
         assert child != first == parent
+
+
+OUTLIVES_ITS_MODULES = """
+import os, sys, shardkv
+kv = shardkv.open_sync(sys.argv[1], deadline_s=60)
+print(kv.add("n"))
+os.kept = kv, sys.modules["shardkv.client.presence"]
+"""
+
+
+def test_a_client_that_is_freed_after_its_modules_ends_quietly(tmp_path) -> None:
+    """That happens in a worker of uWSGI."""
+    assert said(OUTLIVES_ITS_MODULES, tmp_path) == "1\n"
