@@ -33,6 +33,15 @@ async def holders(cluster, key):
     return {name for name, disk in (await cluster.disks()).peers.items() if disk.gid and key in disk.state().values}
 
 
+async def test_a_restarted_controller_tells_its_configuration(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        await cluster.settle()
+        await cluster.kill("server-0-0")
+        await cluster.start("server-0-0")
+        start = (await cluster.disk("server-0-0")).starts()[-1]
+        assert (start.clean, start.configuration_num, start.unfinished_change) == (False, 1, None)
+
+
 async def test_cuts_and_pauses_keep_writes_from_a_peer_until_they_end(cluster, kv):
     cluster.isolate(old := await cluster.leader(1))
     assert await cluster.leader(1) != old

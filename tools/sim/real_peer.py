@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.codes import Code
+from shardkv.ctrler.start_config import config_after
 from shardkv.errors import leaves
-from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.methods import Methods
 from shardkv.peer.host import MakeService, host
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
@@ -69,7 +70,8 @@ def start_real_peer(
     def make(**after: Any) -> RaftReplica:
         own = machine()
         hosted = own if isinstance(own, VersionedMachine) else _Hosted(own)
-        replica = _Replica(settings, hosted, lambda event: None, hardware=hardware, **after)
+        config = config_after if settings.gid == 0 and isinstance(own, KvMachine) else None
+        replica = _Replica(settings, hosted, lambda event: None, hardware=hardware, config_after=config, **after)
         opened(replica, own, after.get("damage", ""))
         return replica
 
