@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
 from shardkv.codes import Code
 from shardkv.ctrler.config_store import LocalStore
-from shardkv.errors import Unavailable
+from shardkv.errors import Maybe, Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine
+from shardkv.raftlog.machine import NotLeader, NotTaken, ReplicatedStateMachine, Unknown
 
 
 class Full:
@@ -34,3 +35,13 @@ async def test_a_leader_with_too_many_reads_is_asked_again() -> None:
     assert await store(Full(leads=True)).get("next") == (b"v", 7)
     with pytest.raises(Unavailable):
         await store(Full(leads=False)).get("next")
+
+
+@pytest.mark.parametrize(
+    ("outcome", "error"), [(Unknown("cut off"), Maybe), (NotLeader(1), Unavailable), (NotTaken("full"), Unavailable)]
+)
+async def test_a_put_has_certainly_failed_only_if_it_was_not_proposed(outcome: Any, error: type[Exception]) -> None:
+    group: Any = SimpleNamespace(submit=lambda operation, done: done(outcome))
+    with pytest.raises(error) as raised:
+        await LocalStore(group, KvMachine()).put("next", b"v", 0)
+    assert raised.type is error
