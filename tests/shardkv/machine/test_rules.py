@@ -192,3 +192,34 @@ def test_a_live_page_has_only_so_many_patches_and_the_last_one_of_a_frozen_shard
         _, patches, _, position, more = box.read(Method.READ_LIVE, 0, 2, position, 999, False)
         pages.append((len(decode_entries(patches)), more))
     assert (pages, position) == ([(2, True), (1, False)], ROW + b"c")
+
+
+def test_a_key_is_missing_for_a_write_and_due_for_a_read_from_the_very_time_that_it_expires():
+    box = Box(KvMachine())
+    do(box, SetStep(b"k", b"v", 5))
+    with box.engine.read() as txn:
+        early, due = (box.machine.read(txn, Method.GET, [b"k"], box.time_ms + ms) for ms in (4, 5))
+    assert (early, due) == ([Code.OK, b"v", 1], [Code.LATER])
+    box.time_ms += 5
+    assert box.do(Put(b"k", b"v", 1)) == [Code.NO_KEY]
+
+
+def test_a_floor_is_only_for_shards_that_the_group_holds():
+    box = Box(GroupMachine(1))
+    assert box.do(RaiseFloor(100)) == [Code.OK]
+    with box.engine.read() as txn:
+        assert not list(txn.scan("shards"))
+
+
+def test_the_old_rows_of_a_shard_that_has_come_back_set_no_alarm():
+    box, other = serving(), Box(GroupMachine(1))
+    do(box, SetStep(b"k", b"v", 5))
+    move(box, other, 0, 2)
+    do(other, DeleteStep(b"k"))
+    move(other, box, 0, 3)
+    with box.engine.read() as txn:
+        assert box.machine.alarm(txn) is None
+    while box.background(1):
+        pass
+    with box.engine.read() as txn:
+        assert len(list(txn.scan("expiry"))) == 0
