@@ -27,6 +27,7 @@ from shardkv.tools.cli.lock import GRACE
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.procedures.folder_source import open_source
+from shardkv.tools.cluster.procedures.new_files import refuse_if_used
 from tests.shardkv.boxes import Box
 
 pytestmark = pytest.mark.process
@@ -120,6 +121,17 @@ def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: 
             assert len(list(kv.scan())) == 50
     finally:
         trio.run(cluster.down)
+
+
+async def test_no_group_joins_before_the_copy_is_finished(tmp_path: Path) -> None:
+    """The join would create empty shards, and the copy would take them for finished."""
+    async with shardkv.open(tmp_path / "notes") as kv:
+        await kv.put("key", b"1")
+    cluster = LocalCluster(tmp_path / "c")
+    with cluster.locked(), open_source(tmp_path / "notes", 1) as source:
+        cluster.prepare(Layout(ctrl_peers=1, groups=1, replicas=1, shards=1, source=source))
+    with pytest.raises(shardkv.Refused, match="`shardkv up --from` again"):
+        await refuse_if_used(cluster.folder, 1)
 
 
 async def test_nothing_is_made_or_started_from_a_damaged_folder(tmp_path: Path) -> None:

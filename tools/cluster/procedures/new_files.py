@@ -109,10 +109,12 @@ def with_group(settings: PeerSettings, group: GroupSpec) -> PeerSettings:
 
 
 async def refuse_if_used(folder: Path, joining: int) -> None:
-    """Before a first configuration with this group: raise `Refused` if the cluster in `folder` has had one. Controllers
-    that have just started may not have heard of the other groups yet."""
+    """Before a first configuration with this group: raise `Refused` if the cluster in `folder` has had one, or waits
+    for its first keys. Controllers that have just started may not have heard of the other groups yet."""
     manifest = need_manifest(folder)
     refuse_half_restored(manifest)
+    if manifest.origin.kind == "folder":
+        raise Refused("the copy into this cluster is not finished: run `shardkv up --from` again with the same folder")
     if manifest.published:
         raise Refused(f"the cluster has had a configuration: {REBUILD_THEM}")
     async with open_cluster(manifest) as remote:
