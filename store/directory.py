@@ -303,7 +303,7 @@ def whose(error: BaseException | None) -> str:
                 name = f"number {user}"
                 with suppress(KeyError):
                     name = place.owner()
-                return f"; {place} belongs to the Unix user {name}, and a store is for one user: run this as its user"
+                return f"; {place} belongs to the Unix user {name}: run this as that user"
     return ""
 
 

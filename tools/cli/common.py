@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
-from shardkv.places import DEFAULT_FOLDER, TOKEN_FILE, pid_file
+from shardkv.places import DEFAULT_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.tools.cli.parameters import apply_rules, for_this_cluster
 from shardkv.tools.cli.streams import OutputLost, allow_key, rich_console
 from shardkv.tools.common.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
@@ -100,7 +100,12 @@ def _words(error: BaseException) -> str:
     if isinstance(error, Maybe):
         return str(error).replace("only with version=", "only with --version")
     if isinstance(error, OSError) and error.filename is not None and error.strerror:
-        return f"{os.fsdecode(error.filename)}: {error.strerror}"
+        file, ending = os.fsdecode(error.filename), ""
+        if isinstance(error, PermissionError) and Path(file).name in ("state", MANIFEST_FILE):
+            from shardkv.store.directory import whose
+
+            ending = whose(error)
+        return f"{file}: {error.strerror}{ending}"
     return "there is not enough memory" if isinstance(error, MemoryError) else str(error)
 
 
@@ -285,6 +290,8 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
             fail(f"--connect: {error}", USAGE)
     assert folder is not None
     with one_line_errors():
+        if not (folder / MANIFEST_FILE).exists() and (folder / "state").is_dir():
+            os.scandir(folder / "state").close()  # another user's store looks empty: say whose it is
         manifest = need_manifest(folder)
         known = replace(KnownPeers.of(manifest), token=_token(folder))
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
