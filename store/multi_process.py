@@ -29,6 +29,7 @@ from shardkv.store import inherited
 from shardkv.store.data_file import FAILED_FILE, failed_commit, read_file_sizes
 from shardkv.store.directory import (
     _RANGE,
+    DATA_FILE,
     LOCK_FILE,
     SHARERS,
     end_ownership,
@@ -189,6 +190,8 @@ class MultiProcessEngine(LmdbEngine):
         with _opening(path), ExitStack() as undo:
             if not has_sharers(path):
                 check()
+            elif not (path / DATA_FILE).exists():  # LMDB would create an empty one
+                raise CannotOpen(f"{path} is not a database: {DATA_FILE} is missing")
             locks = undo.enter_context(ExitStack())
             owner, is_first = share_ownership(path)
             locks.callback(end_ownership, owner)
