@@ -72,6 +72,7 @@ def _unopened(folder: Path, shared: bool, deadline_s: float | None) -> tuple[Con
     connection = Connection(folder, shared, deadline_s)
     # No reply is ever lost, so the server need not remember this client.
     client = make_group_client(connection, (str(folder),), SystemRandom(), deadline_s=deadline_s, sessions=False)
+    connection.holds = client._holds
     return connection, client
 
 

@@ -16,6 +16,7 @@ import trio
 
 from shardkv.arguments import deadline_seconds
 from shardkv.client.background import closing
+from shardkv.client.lock import Holds
 from shardkv.client.loop import loop
 from shardkv.client.runtime import InProcess
 from shardkv.codes import Code, error
@@ -44,6 +45,8 @@ class Connection(InProcess):
     def __init__(self, folder: Path, shared: bool = False, deadline_s: float | None = None) -> None:
         """`deadline_s` limits how long the opening waits for another process."""
         self.requests_sent = 0
+        self.holds = Holds()
+        """The locks of its client."""
         self._folder, self._shared, self._deadline_s = folder, shared, deadline_s
         self._calls: set[Call] = set()
         """Those without a reply."""
@@ -69,7 +72,15 @@ class Connection(InProcess):
         self._store = self._server.store
         self._manager = trio.open_nursery()
         self._nursery = await self._manager.__aenter__()
+        self._nursery.start_soon(self._lose_locks)
         return self
+
+    async def _lose_locks(self) -> None:
+        """New files know nothing of them, so another client may take them at once."""
+        await self._server.gone.wait()
+        for hold in self.holds:
+            if hold.token:
+                hold._scope.cancel()
 
     def _conflicts_with(self, other: object) -> bool:
         return isinstance(other, Connection) and other._shared != self._shared

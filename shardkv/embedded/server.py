@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +40,7 @@ from shardkv.store.multi_process import lock_holder
 from shardkv.store.writer import CLOSE_S
 
 WARN_S = 2.0
-"""A write that has waited this long for another process is logged."""
+"""A write or an opening that has waited this long for another process is logged."""
 
 _CHANGES = Method.CHANGES
 _servers: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.lowlevel.RunVar("embedded stores")
@@ -110,6 +112,8 @@ class FolderServer:
     def __init__(self, folder: Path, shared: bool) -> None:
         self.folder = folder
         self.opened = trio.Event()
+        self.gone = trio.Event()
+        """Set when it has ended because its files were deleted or replaced."""
         self.failure: Exception | None = None
         self.is_blocked = False
         """The opening has had to wait for somebody else."""
@@ -117,6 +121,7 @@ class FolderServer:
         """Those without a reply."""
         self.over = ""
         """Why there are no more replies."""
+        self._warn_at = time.monotonic() + WARN_S
         self._shared = shared
         self._process = os.getpid()
         self._database: Database | None = None
@@ -151,6 +156,9 @@ class FolderServer:
 
     def _keep_waiting(self) -> bool:
         self.is_blocked = True
+        if self._shared and time.monotonic() >= self._warn_at:
+            self._warn_at = inf
+            logging.getLogger("shardkv").warning("shardkv: the opening is waiting: %s", blocked_text(self.folder))
         return self._clients > 0
 
     async def _live(self) -> None:
@@ -234,6 +242,7 @@ class FolderServer:
             except* StoreError as problems:  # a commit has just failed
                 self._fail(leaves(problems)[0])
         if self._process == os.getpid() and database.is_gone():  # its locks would keep others from the new files
+            self.gone.set()
             await _off_the_programs_loop(database.close)
 
     def is_gone(self, only_data: bool = False) -> bool:

@@ -2,18 +2,23 @@
 
 import multiprocessing
 import os
+import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+import trio
+from click.testing import CliRunner
 
 import shardkv
 from shardkv.embedded import database
 from shardkv.embedded.kvsrv_direct import RESERVE_BYTES
 from shardkv.store.directory import has_owner
+from shardkv.tools.cli.main import cli
 from tests.shardkv.embedded.conftest import store_of
 from tests.support.small_disks import filled, small_disk
 from tests.support.waiting import until
@@ -21,6 +26,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 both_modes = pytest.mark.parametrize("shared", [False, True], ids=["exclusive", "shared"])
 FILES = ("data.mdb", "lock.mdb", "owner.lock")
+ROOTS = r"/notes\S* belongs to .* root"
 
 
 def replace(file):
@@ -70,6 +76,31 @@ def test_a_file_that_is_replaced_during_the_opening_is_opened_again(folder, monk
             assert kv.add("n") == number
 
 
+@both_modes
+def test_a_holder_learns_that_its_lock_is_lost_with_the_files(folder, monkeypatch, shared):
+    monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 0.01)
+    with shardkv.open_sync(folder, shared=shared) as kv:
+        with pytest.raises(shardkv.LockLost), kv.lock("job", ttl=3600) as lock:
+            replace(folder / "state/data.mdb")
+            until(lambda: lock.lost)
+
+
+async def test_a_block_whose_lock_is_lost_with_the_files_is_cancelled(folder, monkeypatch):
+    monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 0.01)
+    async with shardkv.open(folder) as kv:
+        with pytest.raises(shardkv.LockLost):
+            async with kv.lock("job", ttl=3600):
+                replace(folder / "state/data.mdb")
+                await trio.sleep(30)
+
+
+def test_a_process_that_joins_puts_no_empty_file_in_place_of_a_deleted_one(folder, kv, other, monkeypatch):
+    monkeypatch.setattr("shardkv.embedded.server.FolderServer.end_if_gone", lambda server: None)
+    kv.add("n")
+    (folder / "state/data.mdb").unlink()
+    assert "data.mdb is missing" in other("kv.get('n')") and not (folder / "state/data.mdb").exists()
+
+
 def create_and_add(place, barrier):
     for number in range(5):
         barrier.wait(60)
@@ -96,6 +127,10 @@ def test_another_user_is_told_whose_store_it_is():
         disk = Path(place)
         with shardkv.open_sync(disk / "notes", shared=True) as kv:
             kv.add("n")
+        get, status = (
+            partial(CliRunner().invoke, cli, [*words, "--dir", f"{disk}/notes"]) for words in (["get", "n"], ["status"])
+        )
+        assert (get().exit_code, status().exit_code) == (0, 2)  # the other user may be unable to import their modules
         for opened in ("", "notes", "notes/state"):
             (disk / opened).chmod(0o755)
             if not (pid := os.fork()):
@@ -103,12 +138,15 @@ def test_another_user_is_told_whose_store_it_is():
                 try:
                     os.seteuid(65534)
                     for shared in (False, True):
-                        with pytest.raises((PermissionError, shardkv.KvError), match=r"/notes\S* belongs to .* root"):
+                        with pytest.raises((PermissionError, shardkv.KvError), match=ROOTS):
                             shardkv.open_sync(disk / "notes", shared=shared).get("n")
                         told += 1
+                    for done in (get(),) if opened else (get(), status()):
+                        assert done.exit_code == 3 and re.search(ROOTS, done.output)
+                    told += 1
                 finally:
                     os._exit(told)
-            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 2, opened
+            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 3, opened
 
 
 # --- idle processes --------------------------------------------------------------------------------------------------

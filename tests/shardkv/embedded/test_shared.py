@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 import shardkv
+from shardkv.embedded.server import FolderServer
 from shardkv.embedded.shared_lock_queues import STARVED_S
 from shardkv.store import multi_process
 from shardkv.store.data_file import note_failure
@@ -119,6 +120,23 @@ def test_a_stopped_writer_blocks_neither_a_close_nor_the_deadline_of_an_opening(
     other.send_signal(signal.SIGCONT)
     with shardkv.open_sync(folder, shared=True, deadline_s=60) as again:
         assert again.get("k").version == 1 and again.add("n") == 2
+
+
+def test_an_opening_without_a_deadline_warns_once_that_it_waits(other, folder, monkeypatch, caplog):
+    monkeypatch.setattr("shardkv.embedded.server.WARN_S", 0.05)
+    asked, ask = [], FolderServer._keep_waiting
+    monkeypatch.setattr(FolderServer, "_keep_waiting", lambda server: asked.append(1) or ask(server))
+    other("kv.add('n')")
+    other.stop_in_a_commit("k")
+    with ThreadPoolExecutor(1) as pool, shardkv.open_sync(folder, shared=True, deadline_s=None) as patient:
+        got = pool.submit(patient.get, "k")
+        try:
+            until(lambda: f"locked by process {other.pid}" in caplog.text)
+            asked.clear()
+            until(lambda: len(asked) > 2)
+        finally:
+            other.send_signal(signal.SIGCONT)
+        assert got.result().version == 1 and len(caplog.records) == 1
 
 
 @pytest.mark.parametrize("hours", [24, -24])
