@@ -289,7 +289,8 @@ class Watch:
         try:
             try:
                 await self._until_closed(partial(step, shard))
-            except Unavailable:
+            except Unavailable as error:  # after `STEP_S`, or at once for a full disk
+                self._client._router.waits.warn(str(error), error._refusal)
                 await trio.sleep(REST_S)
         except trio.Cancelled:  # the client starts no more steps, so nothing else would wake the caller
             self._failure = RuntimeError("this client is closed")

@@ -88,3 +88,15 @@ async def test_a_wait_with_a_deadline_only_raises(cause, nursery, autojump_clock
         with pytest.raises(shardkv.Unavailable):
             await wait()
     assert not caplog.messages
+
+
+async def test_a_watch_warns_if_a_full_disk_refuses_the_expiry_that_it_needs(nursery, autojump_clock, caplog):
+    class Full(Network):
+        async def call(self, address, method, args, **options):
+            if method == QUERY:
+                return await super().call(address, method, args, **options)
+            await trio.sleep(0.5)
+            return [Code.NO_SPACE]
+
+    kv = make_client(Full(nursery, OUTAGES["group:1 is down"]), ["controller:1"], rng=Random(0))
+    await warns_soon_and_then_rarely(nursery, caplog, partial(WAITS["resumed watch"], kv), "short of disk space")
