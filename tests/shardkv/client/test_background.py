@@ -22,6 +22,7 @@ import trio
 import shardkv
 from shardkv.client.loop import Loop, loop
 from shardkv.client.session import WINDOW
+from shardkv.protocol import Method
 from shardkv.raftlog.net import tcp_client
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.client_calls import check_calls, from_everywhere
@@ -121,6 +122,12 @@ def test_what_asyncio_cancels_ends_on_trio_too(cluster: Cluster) -> None:
         for write in writes:
             write.cancel()
         assert all(isinstance(e, asyncio.CancelledError) for e in await asyncio.gather(*writes, return_exceptions=True))
+        # Repeats from before the cancellation may still be on their way. A get and its repeat arrive behind them.
+        behind = asyncio.create_task(kv.get("k", deadline_s=None))
+        for _ in range(2):
+            while (await asyncio.to_thread(cluster.held.get, timeout=LIMIT_S)).method != Method.GET:
+                pass
+        behind.cancel()
         cluster.holding = False
         assert await kv.put("k", b"w", deadline_s=LIMIT_S) == 2
 
