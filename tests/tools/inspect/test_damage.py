@@ -105,7 +105,7 @@ def test_damaged_files_are_never_fine_and_never_fatal(
         damage(rng, data, (cluster_directory / "server-1-1" / file.parent.name / "data.mdb").read_bytes())
         file.write_bytes(data)
         made[directory] = f"seed {seed}, {damage.__name__} in {file.parent.name}"
-    told = {Path(found["place"]): found["findings"] for found in verify_places(list(made))}
+    told = {Path(found["place"]): found["findings"] for found in verify_places(list(made))[0]}
     assert set(made) <= set(told)
     for directory, what in made.items():
         for finding in told[directory]:

@@ -93,7 +93,7 @@ QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it c
     "diff": ("diff {} --group 1", "lasts findings first_difference", "are compacted"),
     "lost": ("lost {}", "count", None),
     "verdict": ("verdict {}", "result configuration", "are compacted"),
-    "verify": ("verify {}", "", None),
+    "verify": ("verify {}", "", "are compacted"),
 }
 COPIES = {
     "export": "export {0} {1}.x; import {1}.x {1} --same-cluster",
@@ -150,9 +150,8 @@ def test_each_answer_is_equal_or_names_the_gap(played, question: str) -> None:
         if gap is not None and name in lacking:
             assert gap in said and "no such" not in said, name
         else:  # the verdict compares each peer, so it misses the past of any
-            assert found == whole and (gap is not None and gap in said) == ((question, name) == ("verdict", "one")), (
-                name
-            )
+            misses = question in ("verdict", "verify") and name == "one"
+            assert found == whole and (gap is not None and gap in said) == misses, name
 
 
 def test_python_and_the_page_have_the_same_history(played, caplog: pytest.LogCaptureFixture) -> None:

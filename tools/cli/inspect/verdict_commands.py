@@ -120,7 +120,10 @@ def verify(directories: list[Path], as_json: bool) -> None:
     found = [_verified_file(file) for file in files]
     if others := [path for path in directories if path not in files]:
         with progress_bar("checking") as progress:
-            found += verify_places(others, progress)
+            rows, gaps = verify_places(others, progress)
+        found += rows
+        for gap in gaps:
+            click.echo(gap, err=True)
     wrong = any(one["findings"] for one in found)
     unchecked = [f"{one['place']}: {text}" for one in found for text in one["unchecked"]]
     listed = [one for one in found if one["findings"] or not one["unchecked"] or Path(one["place"]) in directories]

@@ -183,9 +183,12 @@ def compare_group(places: Sequence[Path]) -> tuple[Group, list[Finding]]:
 # --- verify ----------------------------------------------------------------------------------------------------------
 
 
-def verify_places(paths: Iterable[Path], progress: Progress = lambda done, total: None) -> list[Row]:
+def verify_places(
+    paths: Iterable[Path], progress: Progress = lambda done, total: None
+) -> tuple[list[Row], tuple[str, ...]]:
     """The same by place: {place, findings, opened, unchecked} for each place that was read, then for each other one with
-    a fault. `findings` are the texts of all damage and of all losses. `opened` is false if there was nothing to read."""
+    a fault. `findings` are the texts of all damage and of all losses. `opened` is false if there was nothing to read.
+    The second result is `Verdict.gaps`."""
     verdict, disks = _judged(scope_of(paths), progress)
     rows: dict[str, Row] = {
         str(disk.place): {"findings": list(disk.problems), "opened": disk.opened, "unchecked": []} for disk in disks
@@ -196,9 +199,9 @@ def verify_places(paths: Iterable[Path], progress: Progress = lambda done, total
         if is_listed and found.kind != "died" and (found.place, found.text) not in told:
             row = rows.setdefault(found.place, {"findings": [], "opened": True, "unchecked": []})
             row["findings" if found.severity == "fault" else "unchecked"].append(found.text)
-    return [{"place": place, **row} for place, row in rows.items()]
+    return [{"place": place, **row} for place, row in rows.items()], verdict.gaps
 
 
 def findings(paths: Iterable[Path]) -> dict[str, list[str]]:
     """The places with something wrong, and what it is."""
-    return {found["place"]: found["findings"] for found in verify_places(paths) if found["findings"]}
+    return {found["place"]: found["findings"] for found in verify_places(paths)[0] if found["findings"]}
