@@ -50,3 +50,8 @@ class PeerSummary:
     def durable(self) -> int:
         """The last index that the peer has stored as committed."""
         return max(self.commit, self.applied.index)
+
+    @property
+    def installing(self) -> bool:
+        """Whether it has the state of a snapshot, and still the log from before it, which may never have been committed."""
+        return self.intent == self.applied

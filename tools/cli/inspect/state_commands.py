@@ -382,7 +382,8 @@ def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
         if row["peer"] != peer:
             peer = row["peer"]
             yield f"-- in the log of {peer}"
-        yield table.lines({**row, "operations": [{name: value for name, value in row.items() if name != "shard"}]})
+        operation = {name: value for name, value in row.items() if name != "shard"}
+        yield table.lines({**row, "fate": "", "operations": [operation]})
     if hidden := len(found.operations) - len(rows):
         yield f"-- not shown: {counted(hidden, 'internal step')} of its shard (--json has all)"
     if found.now is None:

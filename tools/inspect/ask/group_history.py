@@ -113,7 +113,8 @@ class GroupHistory:
         for name in local if local[1:] and edges[1:] and self._differ(local, edges) else ():
             with suppress(Unreadable):
                 self.traces[name] = trace = read_trace(self.places[name], compared="all")
-                self.read[name] = self.read.get(name, (trace.durable,))[0], trace.digests
+                if not trace.head.installing:
+                    self.read[name] = self.read.get(name, (trace.durable,))[0], trace.digests
 
     def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
         sums = zip_longest(*(self._sums(name, tuple(edges)) for name in names))
@@ -146,7 +147,10 @@ class GroupHistory:
         for pair in combinations(self.shapes, 2):
             index = min(self.commitment().through(self.shapes[name]) for name in pair)
             positions = {self.shapes[name].position(index) for name in pair}
-            if len(positions - {None}) > 1 or self._differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2)):
+            if len(positions - {None}) > 1 or (
+                self._differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2))
+                and not any(read_trace(self.places[name], compared="log").head.installing for name in pair)
+            ):
                 yield pair
 
     @cached_property
@@ -248,20 +252,26 @@ class GroupHistory:
         if run.term == KEPT:
             return {"fate": "yes", "forked": False}
         together, holders = self.commitment(), set(run.names)
-        rivals = [
-            together.of((side.term, side.first))
+        met = [
+            (holders.isdisjoint(side.names), self._fate_among(sides, side))
             for sides in self._partings
             if sides[0].first <= index and any(holders.intersection(side.names) for side in sides)
             for side in sides
-            if holders.isdisjoint(side.names)
         ]
-        fate = together.of((run.term, index))
+        rivals, fate = [found for is_rival, found in met if is_rival], together.of((run.term, index))
+        fate = "no" if fate == "unknown" and (False, "no") in met else fate
         if any(index <= self.traces[name].base for name in holders):  # no log shows its term any more
             return {"fate": "yes", "forked": any(rival != "no" for rival in rivals)}
         forked = any(fate == "no" or rival != "no" for rival in rivals)
         if forked and fate == "yes":  # the proof may be the other side's, if both have this term
             fate = self.commitment(*run.names).of((run.term, index))
         return {"fate": fate, "forked": forked}
+
+    def _fate_among(self, sides: Sequence[Run], side: Run) -> Committed:
+        """That of one side of a fork. A compacted side was committed, though no log proves it any more."""
+        compacted = [one for one in sides if any(one.first <= self.traces[name].base for name in one.names)]
+        fate = "yes" if side in compacted else self.commitment().of((side.term, side.first))
+        return "no" if compacted and fate == "unknown" else fate
 
 
 def groups_of(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:

@@ -96,7 +96,7 @@ def _add(ranges: list[R], found: R) -> None:
 def _after_its_start(trace: PeerTrace) -> PeerTrace:
     """The next start finishes the installation of a snapshot, and drops a log that does not lead to it."""
     term, index = applied = trace.head.applied
-    if trace.head.intent != applied:
+    if not trace.head.installing:
         return trace
     fits = any(run["term"] == term and run["first"] <= index <= run["last"] for run in trace.runs)
     head = replace(trace.head, base=applied)

@@ -269,7 +269,7 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: st
     from shardkv.tools.inspect.read.key_changes import outcomes_with_values
     from shardkv.tools.inspect.read.past import Past, outcomes_of  # which takes long to load
 
-    for step in Past(peer, style.shards, since=first).steps() if first <= last else ():
+    for step in Past(peer, style.shards, since=first, whole_log=True).steps() if first <= last else ():
         if isinstance(step, Gap):
             if step.last >= first and step.first <= last:
                 yield step

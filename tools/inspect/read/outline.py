@@ -24,6 +24,8 @@ def outline(directory: Path, shards: int | None) -> Row:
     """The fields of `ask.outlines.Outline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         view, here = window.view, reach_in(window.view)
+        if here.replaced:
+            raise CorruptLog("a snapshot is replacing the log")
         source = EntrySource(peer, 1, window)
         first = min(source.low, here.base.index + 1) if source.high else here.base.index + 1
         digests, steps, timed = bytearray(), set[tuple[str, int, int]](), (0, 0)

@@ -51,13 +51,14 @@ from shardkv.tools.inspect.write.export import import_peer
 @dataclass(frozen=True)
 class Reach:
     """Which entries a peer has, and which state. Entries up to `base` are compacted. What is applied is committed
-    too."""
+    too. `replaced`: the state is a snapshot that the log does not lead to, so what it has of the same indexes may differ."""
 
     base: LogId
     last: int
     committed: int
     stored: LogId
     stored_hash: bytes
+    replaced: bool
 
 
 def reach(peer: OpenPeer) -> Reach:
@@ -73,7 +74,10 @@ def reach_in(view: View) -> Reach:
     applied, _, state_hash = read_applied(view.meta)
     base, _ = read_base(view.log)
     last = indexes(view.log)[1] or base.index
-    return Reach(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash)
+    replaced = False
+    with suppress(CorruptRecord, CorruptLog):  # whoever reads the entries reports that
+        replaced = not joins(view.log, applied)
+    return Reach(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash, replaced)
 
 
 @contextmanager
@@ -125,15 +129,18 @@ class Step(NamedTuple):
 
 class Past:
     """The past of a peer, with an `export` that the user names or else those that it has kept. Entries before `since` may
-    be left out. `shards` is the number of shards, None if it is not known.
+    be left out. `shards` is the number of shards, None if it is not known. With `whole_log`, it follows a log that a
+    snapshot is replacing to its end, and not only as far as it is committed.
 
     While `steps` runs, `start` becomes the first state that is used, in words, and `limits` fills with what is not known.
     `damaged` says that damage is among the reasons, and `unknown` how many entries are missing or lack the state before them.
     """
 
-    def __init__(self, peer: OpenPeer, shards: int | None, export: Path | None = None, since: int = 0) -> None:
+    def __init__(
+        self, peer: OpenPeer, shards: int | None, export: Path | None = None, since: int = 0, *, whole_log: bool = False
+    ) -> None:
         self._peer, self._shards, self._export, self._since = peer, shards, export, since
-        self._done = 0
+        self._done, self._whole_log = 0, whole_log
         self._player: Player | None = None
         self._held = ExitStack()  # what the player reads
         self._blind: list[list[int]] = []
@@ -206,6 +213,9 @@ class Past:
         low, high = indexes(view.log)
         low = min(low, there.base.index + 1) if low <= high else there.base.index + 1
         last = there.last if source is self._peer else min(there.committed, there.last)
+        if there.replaced:
+            self._limits.append(f"a snapshot of index {there.stored.index} is replacing this log")
+            last = last if self._whole_log else min(last, read_hard(view.log).commit)
         self._check_joint(view, there, name)
         window = Window(source, view, self._shards)
         kept = self._kept_from(window, there, low)
@@ -267,15 +277,12 @@ class Past:
     def _continues(self, view: View, there: Reach) -> bool:
         assert view.log is not None
         try:
-            if not joins(view.log, there.stored):
-                self._limits.append(f"a snapshot of index {there.stored.index} is replacing this log")
-                return False
+            return joins(view.log, there.stored) or not self._whole_log
         except CorruptRecord:
-            pass  # the state has the effect of that entry
+            return True  # the state has the effect of that entry
         except CorruptLog as error:
             self._damage(str(error))
             return False
-        return True
 
     def _entries(self, source: OpenPeer, later: View, last: int, *, quietly: bool = False) -> Iterator[Step | Gap]:
         """The entries of a source up to `last`. `quietly`: those before the first one that it has are compacted."""

@@ -110,10 +110,12 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     here = reach(peer)
     target = replace(target, shards=shard_count(peer, target.shards))
     index = _index(target, here)
-    from_stored = target.export is None and (here.base.index > 0 or index > here.last)
+    in_log = here.base.index == 0 and index <= here.last and not (here.replaced and index <= here.stored.index)
+    from_stored = target.export is None and not in_log
     exports = kept_exports(peer.directory) if from_stored else {}
     earlier = [path for number, path in exports.items() if here.base.index <= number < index]
-    if earlier and index == here.stored.index <= here.last:  # so the stored state is not just compared with itself
+    # So the stored state is not just compared with itself.
+    if earlier and index == here.stored.index <= here.last and not here.replaced:
         target, from_stored = replace(target, export=earlier[-1]), False
     source = _from_start if not from_stored else _from_past if index < here.stored.index else _from_stored
     with source(peer, target) as reached:
