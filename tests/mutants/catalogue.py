@@ -585,8 +585,8 @@ CLIENTS = (
             NOT_CONTAINED,
             Edit(
                 "shardkv.client.watch",
-                "except Unavailable:\n                await trio.sleep(REST_S)",
-                "except ():\n                pass",
+                "except Unavailable as error:  # after",
+                "except () as error:  # after",
             ),
             Edit(
                 "shardkv.client.watch",
