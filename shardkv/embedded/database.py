@@ -25,6 +25,8 @@ from shardkv.store.process_local import ProcessLocal
 
 _Identity = tuple[int, int]
 _identity_in: Callable[[os.stat_result], _Identity] = attrgetter("st_dev", "st_ino")
+_TICK_NS = 1_100_000_000
+"""Two changes of a directory within this time may get the same timestamp."""
 
 
 def _wall_ms() -> int:
@@ -60,6 +62,7 @@ class Database:
         self.users = 1
         self._places = places_of(folder / STATE)
         self.identities = list(map(_identity, self._places))
+        self._seen: tuple[int, int, int] | None = None
         self._closing = threading.Lock()
 
     def is_gone(self, only_data: bool = False) -> bool:
@@ -67,12 +70,23 @@ class Database:
         else sees them. `only_data` is cheaper, and enough to lose no write."""
         try:
             if only_data:
-                return _identity_in(os.stat(self._places[1])) != self.identities[1]  # noqa: PTH116
+                return self._data_is_gone()
             return list(map(_identity_in, map(os.stat, self._places))) != self.identities
         except OSError as error:
             if error.errno is None:  # the `TimeoutError` of a signal handler
                 raise
             return isinstance(error, FileNotFoundError | NotADirectoryError)
+
+    def _data_is_gone(self) -> bool:
+        """It looks at the file only if the directory has changed: on new kernels, a `stat` makes the next write dearer."""
+        directory = os.stat(self._places[0])  # noqa: PTH116
+        seen = directory.st_dev, directory.st_ino, directory.st_ctime_ns
+        if seen != self._seen:
+            is_old = time.time_ns() - directory.st_ctime_ns > _TICK_NS
+            if _identity(self._places[1]) != self.identities[1]:
+                return True
+            self._seen = seen if is_old else None
+        return False
 
     def is_usable(self) -> bool:
         """False after a failed commit, and if it `is_gone`."""

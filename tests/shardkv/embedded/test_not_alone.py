@@ -51,6 +51,22 @@ def test_an_idle_client_notices_and_lets_go_of_the_files(folder, monkeypatch, sh
                 call("n")
 
 
+@pytest.mark.parametrize("harm", [os.unlink, replace])
+def test_a_shared_write_looks_at_the_data_file_only_after_its_directory_has_changed(folder, monkeypatch, harm):
+    monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 3600)
+    monkeypatch.setattr(database, "_TICK_NS", 50_000_000)
+    with shardkv.open_sync(folder, shared=True) as kv:
+        kv.add("n")
+        until(lambda: time.time_ns() - (folder / "state").stat().st_ctime_ns > database._TICK_NS)
+        kv.add("n")
+        with monkeypatch.context() as patched:
+            patched.setattr(database, "_identity", None)
+            assert kv.add("n") == 3
+        harm(folder / "state" / "data.mdb")
+        with pytest.raises(shardkv.Refused, match="deleted, moved or replaced"):
+            kv.add("n")
+
+
 @both_modes
 def test_no_second_process_writes_beside_one_that_has_not_noticed_yet(folder, other, monkeypatch, shared):
     monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 3600)
