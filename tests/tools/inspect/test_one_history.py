@@ -19,6 +19,7 @@ from shardkv.peer.past_format import Piece
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.tools.cli.inspect.commands import SECTIONS
 from shardkv.tools.demos.stories import LIMITS
+from shardkv.tools.inspect.ask import group_history
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.read.follow import follow
 from shardkv.tools.inspect.read.sums import sums
@@ -231,3 +232,15 @@ def test_equal_pasts_are_not_decoded(played, monkeypatch: pytest.MonkeyPatch) ->
     assert first == second and len(set(first)) == 4 and first[-1] is None
     monkeypatch.setattr(Piece, "entries", lambda piece: 1 / 0)
     assert run("verdict", mixed)[0] == run("diff", mixed, "--group", 1)[0] == 0
+
+
+@pytest.mark.parametrize("words", ["verdict", "verify", "diff --group 1", "log"])
+def test_a_past_that_cannot_be_read_for_the_comparison_is_named(played, monkeypatch, words) -> None:
+    def maybe(verb, place, ask=group_history.maybe, **options):
+        return {} if (verb, place.name) == ("sums", "server-1-0") else ask(verb, place, **options)
+
+    verb, *rest = words.split()
+    assert "was not compared" not in "".join(run(verb, played[0] / "after", *rest)[1:])
+    monkeypatch.setattr(group_history, "maybe", maybe)
+    told = " ".join("".join(run(verb, played[0] / "after", *rest)[1:]).split())
+    assert "server-1-0 could not be read, so it was not compared" in told

@@ -80,6 +80,7 @@ class GroupHistory:
         self.traces: dict[str, PeerTrace] = {}
         self.read: dict[str, tuple[int, Digests]] = {}
         """Of the peers whose entries were read: the last committed index, and the digests."""
+        self._unread: set[str] = set()
         self._sums = cache(lambda name, edges: maybe("sums", places[name], edges=edges).get("sums", ()))
 
     @classmethod
@@ -110,11 +111,20 @@ class GroupHistory:
         top = max((last for _, last in kept.values()), default=0)
         ends = (min(log.commit, top) + 1 for log in self.shapes.values())
         edges = sorted({*(first for first, _ in kept.values() if first <= top), *ends})
-        for name in local if local[1:] and edges[1:] and self._differ(local, edges) else ():
+        if not (local[1:] and edges[1:]):
+            return
+        differ = self._differ(local, edges)
+        self._unread = {name for name in local if differ or not self._sums(name, tuple(edges))}
+        for name in local if differ else ():
             with suppress(Unreadable):
                 self.traces[name] = trace = read_trace(self.places[name], compared="all")
+                self._unread.discard(name)
                 if not trace.head.installing:
                     self.read[name] = self.read.get(name, (trace.durable,))[0], trace.digests
+
+    def uncompared(self) -> list[str]:
+        """The peers that the comparison of pasts has left out, in words."""
+        return [f"the recent past of {name} could not be read, so it was not compared" for name in sorted(self._unread)]
 
     def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
         sums = zip_longest(*(self._sums(name, tuple(edges)) for name in names))
@@ -237,7 +247,7 @@ class GroupHistory:
         """The entries that no peer has, in words: the compacted ones, and the `damaged` ones."""
         compacted = max((one.base for one in self.traces.values()), default=0)
         problems = {name: one.problem for name, one in self.traces.items()}
-        return gaps_in(
+        return self.uncompared() + gaps_in(
             self.gid, [run[:2] for run in self.runs if damaged or run.first <= compacted], compacted, problems
         )
 

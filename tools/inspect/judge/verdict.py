@@ -150,6 +150,8 @@ def _gaps(group: Group) -> Iterator[str]:
     ends = (found[0] - 1 if found else log.facts.base for found, log in zip(kept, group.logs, strict=True))
     if group.logs[1:] and (last := max(ends)):
         yield f"{group.place}: entries 1..{last} are compacted on some peers, so a fork among them may go unseen"
+    if not any(disk.problems for disk in group.disks):  # otherwise a finding says so
+        yield from group.history.uncompared()
 
 
 def _group_of(disk: Disk, members: Members) -> Group | None:
