@@ -83,10 +83,15 @@ ConfigAfter = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
 
 
 def recover(
-    log: Engine, state: Engine, time_ms: int, renewed: str = "", config_after: ConfigAfter | None = None
+    log: Engine,
+    state: Engine,
+    time_ms: int,
+    renewed: str = "",
+    config_after: ConfigAfter | None = None,
+    alone: bool = False,
 ) -> InitialState:
     """Read and check a peer's directories, repair what can be repaired, and record the start. `renewed` says why state/
-    was just replaced by an empty one.
+    was just replaced by an empty one. `alone`: the settings name no other peer. That counts if the disk's members are lost.
 
     Raises `StateLost` if state/ cannot be used, and `CorruptLog` for damage that cannot be repaired. Then nothing was
     changed, except that an interrupted installation may have been finished.
@@ -97,7 +102,7 @@ def recover(
     try:
         initial = _initial_state(log, applied)
     except (CorruptLog, CorruptRecord) as problem:
-        notes = _repair(log, applied, problem)
+        notes = _repair(log, applied, problem, alone)
         try:
             initial = _initial_state(log, applied)
         except CorruptRecord as error:
@@ -178,10 +183,10 @@ def _finish_installation(log: Engine, applied: tuple[LogId, Membership]) -> str:
     return f"the interrupted installation of a snapshot was {'finished' if applied[0] == intent[0] else 'dropped'}"
 
 
-def _repair(log: Engine, applied: tuple[LogId, Membership], problem: Exception) -> list[str]:
+def _repair(log: Engine, applied: tuple[LogId, Membership], problem: Exception, alone: bool) -> list[str]:
     with log.write() as txn:
         REPAIR.begin.reach()
-        notes = repair(txn, applied if applied[0] != ZERO else None)
+        notes = repair(txn, applied if applied[0] != ZERO else None, alone)
         REPAIR.commit.reach()
     REPAIR.done.reach()
     return notes or [str(problem)]
@@ -259,7 +264,7 @@ class _Entries:
     last: int
 
 
-def repair(txn: WriteTxn, applied: Base | None) -> list[str]:
+def repair(txn: WriteTxn, applied: Base | None, alone: bool) -> list[str]:
     """Repair log/. `applied` is None if there is no state. Returns what was wrong, one line each. Raises `CorruptLog`
     if it cannot be repaired; the caller must then abort the transaction."""
     notes = [str(finding) for finding in _meta(txn)]
@@ -273,7 +278,7 @@ def repair(txn: WriteTxn, applied: Base | None) -> list[str]:
         if not found.bad:
             notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
         hard = _owing(hard, found)
-        _not_alone(found, base, last)
+        _not_alone(found, base, last, alone)
     _write(txn, base, last, replace(hard, commit=max(base[0].index, min(hard.commit, last.index)), log_end=last))
     return notes
 
@@ -396,12 +401,12 @@ def _owing(hard: HardState, found: _Entries) -> HardState:
     return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
 
 
-def _not_alone(found: _Entries, base: Base, last: LogId) -> None:
+def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool) -> None:
     membership = base[1]
     for index in range(base[0].index + 1, last.index + 1):
         if found.good[index].kind is EntryKind.MEMBERSHIP:
             membership = unpack_membership(loads(found.good[index].data))
-    if len(membership.peers) == 1:
+    if len(membership.peers) == 1 or (alone and not membership.peers):
         raise CorruptLog(
             f"{found.bad[0] if found.bad else 'the end of the log is missing'}; no other peer has these entries"
         )

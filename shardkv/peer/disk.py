@@ -98,10 +98,11 @@ def open_disk(
     damage: str = "",
     map_bytes: int | None = None,
     config_after: ConfigAfter | None = None,
+    alone: bool = False,
 ) -> PeerDisk:
     """Open and recover a peer's disk. `stamp` is the one of log/. `damage` says what is wrong with state/, if that is
-    known already. `map_bytes` is the setting. Raises `StoreError`, which says what is wrong and what to do; then nothing is
-    left open."""
+    known already. `map_bytes` is the setting, and `alone` is for `recover`. Raises `StoreError`, which says what is wrong
+    and what to do; then nothing is left open."""
     path, of_state = directory / "state", replace(stamp, kind="state")
     with ExitStack() as undo:
         try:
@@ -111,7 +112,7 @@ def open_disk(
                 log,
                 directory,
                 damage,
-                partial(_opened, log, path, of_state, machine, time_ms, map_bytes, config_after),
+                partial(_opened, log, path, of_state, machine, time_ms, map_bytes, config_after, alone),
                 lambda: _renew(path, of_state, machine, map_bytes),
             )
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
@@ -183,6 +184,7 @@ def _opened(
     time_ms: int,
     map_bytes: int | None,
     config_after: ConfigAfter | None,
+    alone: bool,
     renewed: str,
 ) -> tuple[LmdbEngine, InitialState]:
     if not path.is_dir():
@@ -190,7 +192,7 @@ def _opened(
     with ExitStack() as undo:
         state = open_shrunk(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
         undo.callback(state.close)
-        initial = recover(log, state, time_ms, renewed, config_after)
+        initial = recover(log, state, time_ms, renewed, config_after, alone)
         undo.pop_all()
     return state, initial
 

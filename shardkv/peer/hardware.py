@@ -47,8 +47,9 @@ class Hardware:
     ) -> PeerDisk:
         """See `open_disk`."""
         PastKeeper(self.past_files(settings), machine.tables, sys.maxsize).trim()  # a start needs free space
+        stamp, alone = settings.stamp("log"), len(settings.peers) == 1
         return open_disk(
-            settings.directory, settings.stamp("log"), machine, self.wall_ms(), damage, settings.map_bytes, config_after
+            settings.directory, stamp, machine, self.wall_ms(), damage, settings.map_bytes, config_after, alone
         )
 
     def past_files(self, settings: PeerSettings) -> Files:

@@ -222,6 +222,21 @@ def test_a_peer_alone_in_its_group_does_not_cut_its_log() -> None:
         disk.recover()
 
 
+@pytest.mark.parametrize(("base", "table", "key"), [(0, "entries", index_key(1)), (5, "meta", b"base")])
+def test_a_peer_that_only_its_settings_call_alone_does_not_cut_its_log(base: int, table: str, key: bytes) -> None:
+    disk = Disk(applied=0, base=base, members=Membership((Member(0, 7),)))
+    disk.log.corrupt(table, key)
+    with pytest.raises(CorruptLog, match="no other peer has these entries"):
+        disk.recover(alone=True)
+    assert index_key(10) in disk.log.tables["entries"].records
+
+
+def test_members_on_the_disk_count_more_than_the_settings() -> None:
+    disk = Disk(applied=0)
+    disk.log.corrupt("entries", index_key(8))
+    assert last(disk.recover(alone=True)) == 7
+
+
 @pytest.mark.parametrize("key", [b"applied", b"slot", b"time"])
 def test_a_state_without_its_marks_is_lost(key: bytes) -> None:
     disk = Disk()

@@ -44,8 +44,8 @@ class Disk:
     def writing(self):  # type: ignore[no-untyped-def]
         return MemoryEngine(self.log).write()
 
-    def recover(self) -> InitialState:
-        return recover(MemoryEngine(self.log), MemoryEngine(self.state), 99)
+    def recover(self, **options) -> InitialState:
+        return recover(MemoryEngine(self.log), MemoryEngine(self.state), 99, **options)
 
     def hard(self) -> HardState:
         with MemoryEngine(self.log).read() as txn:

@@ -60,10 +60,15 @@ class SimHardware(Hardware):
         self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None
     ) -> PeerDisk:
         """See `Hardware`."""
-        return self.recover(machine, damage, settings.directory, config_after)
+        return self.recover(machine, damage, settings.directory, config_after, len(settings.peers) == 1)
 
     def recover(
-        self, machine: StateMachine, damage: str, directory: Path | None = None, config_after: ConfigAfter | None = None
+        self,
+        machine: StateMachine,
+        damage: str,
+        directory: Path | None = None,
+        config_after: ConfigAfter | None = None,
+        alone: bool = False,
     ) -> PeerDisk:
         """Open the disks that the world has for this host. Without a `directory` the peer has no small files."""
         disks, name = self._world._disks, self._host.name
@@ -71,7 +76,7 @@ class SimHardware(Hardware):
 
         def opened(renewed: str) -> tuple[MemoryEngine, InitialState]:
             state = MemoryEngine(disks[name, "state"])
-            return state, recover(log, state, self.wall_ms(), renewed, config_after)
+            return state, recover(log, state, self.wall_ms(), renewed, config_after, alone)
 
         def renew() -> None:
             disks[name, "state"] = empty_state(machine)
