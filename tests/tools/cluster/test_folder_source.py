@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 import sys
@@ -22,12 +23,14 @@ from shardkv.protocol import Install, InstallChunk, Method
 from shardkv.shard_copy import unpack_summary
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
+from shardkv.tools.backup.restore import Installer
 from shardkv.tools.backup.source import ShardSource, checked_rows
 from shardkv.tools.cli.lock import GRACE
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.procedures.folder_source import open_source
 from shardkv.tools.cluster.procedures.new_files import refuse_if_used
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from tests.shardkv.boxes import Box
 
 pytestmark = pytest.mark.process
@@ -121,6 +124,40 @@ def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: 
             assert len(list(kv.scan())) == 50
     finally:
         trio.run(cluster.down)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copied_first", [False, True])
+async def test_a_first_join_from_elsewhere_is_not_taken_for_the_copy(tmp_path, monkeypatch, copied_first):
+    """Only commands that read cluster.toml know of the copy. Any other join creates empty shards where it finds none."""
+    async with shardkv.open(tmp_path / "notes") as kv:
+        await kv.put_many({f"key-{number}": b"1" for number in range(50)})
+    cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
+    small = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 2}
+
+    async def with_a_join(installer, source, targets, tell):
+        if copied_first:
+            await install_all(installer, source, targets, tell)
+        manifest = cluster.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            await controller_client(rpc, manifest.controllers).init({1: manifest.groups[1].addresses})
+        await install_all(installer, source, targets, tell)
+
+    monkeypatch.setattr(Installer, "install_all", with_a_join)
+    try:
+        with open_source(tmp_path / "notes", 2) as source:
+            if not copied_first:
+                for _ in range(2):  # a rerun says the same
+                    with pytest.raises(ClusterError, match="a group has joined during the copy, and 2 of 2 shards"):
+                        await cluster.up(Layout(**small, source=source))
+                    monkeypatch.undo()
+                file = cluster.folder / "cluster.toml"  # as the message advises
+                file.write_text(re.sub(r"(?m)^source = .*\n", "", file.read_text()))
+            await cluster.up(Layout(**small, source=source if copied_first else None))
+        async with shardkv.connect(cluster.folder) as kv:
+            assert len([row async for row in kv.scan()]) == 50 * copied_first
+    finally:
+        await cluster.kill_all()
 
 
 async def test_no_group_joins_before_the_copy_is_finished(tmp_path: Path) -> None:

@@ -11,13 +11,14 @@ their hash until then."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import cached_property
 from pathlib import Path
 from random import SystemRandom
 
 from shardkv.client.group_caller import GroupCaller
+from shardkv.ctrler.first_change import statuses_in
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
 from shardkv.limits import MAX_PAGE_BYTES
@@ -26,6 +27,7 @@ from shardkv.machine.pages import Page, checked_page, read_page
 from shardkv.machine.shards import scope_of
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
+from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.shard_copy import Summary
@@ -35,8 +37,11 @@ from shardkv.tools.backup.floor import number_for
 from shardkv.tools.backup.restore import Groups, Installer, first_config, publish
 from shardkv.tools.backup.sorter import Sorter
 from shardkv.tools.backup.source import ShardSource
+from shardkv.tools.backup.take import DEADLINE_S
+from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.old_keys import Source, outside_controller
+from shardkv.tools.cluster.remote.peer_calls import controller_client
 
 
 class FolderSource(Source):
@@ -83,12 +88,32 @@ class FolderSource(Source):
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
     ) -> None:
         """See `Source`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
-        fits its floor. Raises `StoreError`."""
+        fits its floor. Raises `StoreError`, `ClusterError` and `Unavailable`."""
         config = first_config(self.shards, groups, number_for(self._record.changes) if self._record.floor else 1)
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
         await Installer(config, level).install_all(ShardSource(self, None), targets, tell)
         if self._record.floor:
             await publish(outside_controller(rpc, manifest), config, groups, wall_ms)
+            return
+        routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=None)
+        if routing.current.num or routing.next is not None:
+            await self._compare(targets.values())
+
+    async def _compare(self, targets: Iterable[GroupCaller]) -> None:
+        """A join from elsewhere has created the shards that it did not find. They are empty, and have the number of the copy,
+        so the `Installer` has taken them for finished. Raises `ClusterError` unless all shards have the folder's size."""
+        served = {
+            row.shard: (row.rows, row.size)
+            for target in targets
+            for row in await statuses_in(target, DEADLINE_S)
+            if row.state == "serving"
+        }
+        summaries = enumerate(map(self.summary, range(self.shards)))
+        if differ := sum(served.get(shard) != (summary.rows, summary.size) for shard, summary in summaries):
+            raise ClusterError(
+                f"a group has joined during the copy, and {differ} of {self.shards} shards may lack keys. The folder still "
+                f"has all: copy it into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
+            )
 
     def summary(self, shard: int) -> Summary:
         """See `OldShards`."""
