@@ -331,6 +331,12 @@ async def test_a_follower_gathers_small_entries_for_a_short_time(autojump_clock)
     await append(b"e")
     peer.node.at_once(peer.node.deliver)([Envelope(1, 0, Heartbeat(1, 6))])
     assert b"d" in peer.rows
+    await append(b"f")
+    assert b"e" not in peer.rows
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(peer.node.stop)
+        await peer.wait()
+        assert b"e" in peer.rows, "a stop ends the gathering at once"
 
 
 @pytest.mark.parametrize("full", [False, True])
