@@ -1,7 +1,7 @@
 """Measure the figures of the pages again, and write them there: `make figures`, or `make figures ARGS="bulk size"`.
 
 On its page, a table stands between `<!-- figures: NAME -->` and `<!-- end -->`. It is written as soon as it is measured, with
-its command and the version. So are the line about the machine, and the figures that the README takes from the tables.
+its command, the version and the machine. So are the figures that the README takes from the tables.
 If a command fails, its table stays as it is, the others go on, and the exit code is 1.
 """
 
@@ -167,7 +167,7 @@ def headlines(page: str) -> str:
 
     calls = ("put", "get")
     versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
-    (cores,) = re.findall(r"(\d+) cores", block("machine", page))
+    cores = " and ".join(dict.fromkeys(re.findall(r"(\d+) cores", python + pauses)))
     (pause,) = re.findall(r"\| is killed \| median (\d+ ms)", pauses)
     return (
         f"[Measured]({PERFORMANCE}#from-a-python-program) on {cores} cores with version {versions}, three peers in a group, "
@@ -181,11 +181,8 @@ def headlines(page: str) -> str:
 
 
 def machine(facts: Mapping[str, Any]) -> str:
-    python = facts["python"].rpartition(".")[0]
-    return (
-        f"The machine: {facts['processor']}, {facts['cores']} cores, {facts['memory_gb']:.0f} GB, "
-        f"{facts['file_system']}, Python {python}."
-    )
+    python, memory = facts["python"].rpartition(".")[0], facts["memory_gb"]
+    return f"{facts['processor']}, {facts['cores']} cores, {memory:.0f} GB, {facts['file_system']}, Python {python}"
 
 
 def output_of(command: str, place: Path) -> str:
@@ -216,13 +213,11 @@ def renew(name: str, table: Table, root: Path, place: Path) -> None:
     printed = output_of(table.command, place)
     if table.page is None:
         return
-    text = (
-        f"`{table.command}`\n\nVersion {version()}. A synced commit took {commit_ms:.2f} ms.\n\n{table.text(printed)}"
-    )
+    method = f"Version {version()}, on {machine(report.facts(place))}. A synced commit took {commit_ms:.2f} ms."
+    text = f"`{table.command}`\n\n{method}\n\n{table.text(printed)}"
     print(text, flush=True)
     write_block(name, root / table.page, text)
     if table.page == PERFORMANCE:
-        write_block("machine", root / PERFORMANCE, machine(report.facts(place)))
         write_block("headlines", root / README, headlines((root / PERFORMANCE).read_text(encoding="utf-8")))
 
 
@@ -231,12 +226,7 @@ def renew_all(tables: Mapping[str, Table], root: Path) -> list[str]:
     failed = []
     (root / "build").mkdir(exist_ok=True)
     with TemporaryDirectory(dir=root / "build") as folder:
-        facts = report.facts(Path(folder))
-        warnings = report.warnings(facts)
-        before = block("machine", (root / PERFORMANCE).read_text(encoding="utf-8"))
-        if before != machine(facts) and (others := [name for name in TABLES if name not in tables]):
-            warnings.append(f"the page names another machine, so measure these too: {' '.join(others)}")
-        for warning in warnings:
+        for warning in report.warnings(report.facts(Path(folder))):
             print(f"warning: {warning}", file=sys.stderr)
         for name, table in tables.items():
             print(f"\n--- {name}", flush=True)
