@@ -402,11 +402,13 @@ def _owing(hard: HardState, found: _Entries) -> HardState:
 
 
 def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool) -> None:
-    membership = base[1]
-    for index in range(base[0].index + 1, last.index + 1):
-        if found.good[index].kind is EntryKind.MEMBERSHIP:
-            membership = unpack_membership(loads(found.good[index].data))
-    if len(membership.peers) == 1 or (alone and not membership.peers):
+    """Entries behind the damage count too: the group may have grown or shrunk since, and the settings need not say so."""
+    kept = latest = base[1]
+    for index, entry in found.good.items():
+        if index > base[0].index and entry.kind is EntryKind.MEMBERSHIP:
+            latest = unpack_membership(loads(entry.data))
+            kept = latest if index <= last.index else kept
+    if 1 in (len(kept.peers), len(latest.peers)) or (alone and not kept.peers and len(latest.voters) < 2):
         raise CorruptLog(
             f"{found.bad[0] if found.bad else 'the end of the log is missing'}; no other peer has these entries"
         )

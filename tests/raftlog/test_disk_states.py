@@ -143,12 +143,31 @@ def test_a_start_repairs_and_the_next_one_finds_nothing(case):
 JOINED = bootstrap_entry(MEMBERS)._replace(id=LogId(1, 3))
 LEFT = bootstrap_entry(ALONE)._replace(id=LogId(1, 3))
 
+
+def test_voters_behind_the_damage_count_more_than_the_settings() -> None:
+    def grown(members):
+        disk = Disk(applied=0, members=ALONE)
+        stored(3, bootstrap_entry(members)._replace(id=LogId(1, 3)))(disk)
+        disk.log.corrupt("entries", index_key(1))
+        return disk
+
+    assert grown(MEMBERS).recover(alone=True).hard.recover_to == END
+    with pytest.raises(CorruptLog, match="no other peer"):  # a learner may have nothing yet
+        grown(Membership(MEMBERS.voters[:1], MEMBERS.voters[1:2])).recover(alone=True)
+
+
 REFUSALS = {
     "a state of another history": ({}, [state_at(OTHER_6), BAD_BOOT], CorruptLog, "but the log has"),
     "a state of another history at the base": ({"base": 6}, [state_at(OTHER_6)], CorruptLog, "but the log has"),
     "a state below the base": ({"base": 7}, [BAD_8], CorruptLog, "below the log's base"),
     "a state just after the log": ({}, [state_at(LogId(4, 11))], CorruptLog, "older than state/"),
     "the others have left": ({}, [stored(3, LEFT), BAD_8], CorruptLog, "record 8.*no other peer"),
+    "the others have left after the damage": (
+        {"applied": 0},
+        [stored(3, LEFT), flipped("entries", index_key(2))],
+        CorruptLog,
+        "record 2.*no other peer",
+    ),
     "alone, without an end": (
         {"members": ALONE},
         [gone("entries", index_key(10))],
