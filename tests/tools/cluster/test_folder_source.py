@@ -160,6 +160,26 @@ async def test_a_first_join_from_elsewhere_is_not_taken_for_the_copy(tmp_path, m
         await cluster.kill_all()
 
 
+@pytest.mark.slow
+async def test_a_shard_counts_as_copied_only_at_its_owner(tmp_path, monkeypatch):
+    async with shardkv.open(tmp_path / "notes") as kv:
+        await kv.put("a", b"1")  # the copy brings it to group 2, which does not join
+    cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
+
+    async def after_a_join(*args):
+        manifest = cluster.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            await controller_client(rpc, manifest.controllers).init({1: manifest.groups[1].addresses})
+        await install_all(*args)
+
+    monkeypatch.setattr(Installer, "install_all", after_a_join)
+    try:
+        with open_source(tmp_path / "notes", 2) as source, pytest.raises(ClusterError, match="1 of 2 shards may lack"):
+            await cluster.up(Layout(ctrl_peers=1, groups=2, replicas=1, shards=2, source=source))
+    finally:
+        await cluster.kill_all()
+
+
 async def test_no_group_joins_before_the_copy_is_finished(tmp_path: Path) -> None:
     """The join would create empty shards, and the copy would take them for finished."""
     async with shardkv.open(tmp_path / "notes") as kv:

@@ -11,7 +11,7 @@ their hash until then."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -97,16 +97,17 @@ class FolderSource(Source):
             return
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=None)
         if routing.current.num or routing.next is not None:
-            await self._compare(targets.values())
+            await self._compare(targets.values(), (routing.next or routing.current).shards)
 
-    async def _compare(self, targets: Iterable[GroupCaller]) -> None:
+    async def _compare(self, targets: Iterable[GroupCaller], owners: Sequence[int]) -> None:
         """A join from elsewhere has created the shards that it did not find. They are empty, and have the number of the copy,
-        so the `Installer` has taken them for finished. Raises `ClusterError` unless all shards have the folder's size."""
+        so the `Installer` has taken them for finished. Raises `ClusterError` unless all shards have the folder's size
+        at their `owners`: the join may have named other groups than the copy."""
         served = {
             row.shard: (row.rows, row.size)
             for target in targets
             for row in await statuses_in(target, DEADLINE_S)
-            if row.state == "serving"
+            if row.state == "serving" and owners[row.shard] == target.gid
         }
         summaries = enumerate(map(self.summary, range(self.shards)))
         if differ := sum(served.get(shard) != (summary.rows, summary.size) for shard, summary in summaries):
