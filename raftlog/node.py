@@ -886,12 +886,17 @@ class Node:
         """See `SnapshotHost.begin_install`."""
         return not (self.maintenance.compacting or self._backlog.entries) and self.core.begin_install(at)
 
+    def journal_with(self, name: str) -> list[JournalRecord]:
+        """See `SnapshotHost.journal_with`."""
+        self._note([JournalEvent(name, self.core.state.term, None)])
+        journal, self._journal = self._journal, []
+        return journal
+
     def finish_install(self, at: LogId, membership: Membership) -> None:
         """See `SnapshotHost.finish_install`."""
         self.core.installed(at, membership)
         self.maintenance.forget()
         self.rsm.reopen()
-        self._note([JournalEvent("snapshot installed", self.core.state.term, None)])
         self._ring()
 
     def _on_snapshot(self, envelope: Envelope) -> None:
@@ -956,8 +961,7 @@ class Node:
             while self._backlog.entries:
                 await trio.sleep(0.005)
             await self.maintenance.all_flushed()
-        self._note([JournalEvent("stop", self.core.state.term, None)])
-        journal, self._journal = self._journal, []
+        journal = self.journal_with("stop")
         stored, boot = self._group_clock.to_store(ALWAYS), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:

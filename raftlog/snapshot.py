@@ -47,6 +47,7 @@ from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.rsm import Maintenance, Rsm
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.storage import (
+    JournalRecord,
     SlotEngine,
     SlotReadTxn,
     read_applied,
@@ -55,6 +56,7 @@ from shardkv.raftlog.storage import (
     write_dropped,
     write_flip,
     write_intent,
+    write_journal,
     write_reset,
 )
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
@@ -190,6 +192,10 @@ class SnapshotHost(Protocol):
 
     def begin_install(self, at: LogId) -> bool:
         """See `RaftCore.begin_install`. Nothing is flushed until `finish_install`."""
+        ...
+
+    def journal_with(self, name: str) -> list[JournalRecord]:
+        """Take the journal's waiting lines, and a new one with this name. The caller must write them."""
         ...
 
     def finish_install(self, at: LogId, membership: Membership) -> None:
@@ -447,7 +453,13 @@ class SnapshotReceiver:
             self.clear_spare_slot()
 
         def reset(_: Any) -> None:
-            self.log.submit(lambda txn: write_reset(txn, at, membership), acknowledge, RESET)
+            journal = self.host.journal_with("snapshot installed")
+
+            def job(txn: WriteTxn) -> None:
+                write_reset(txn, at, membership)
+                write_journal(txn, journal)
+
+            self.log.submit(job, acknowledge, RESET)
 
         def flip(_: Any) -> None:
             self.state.submit(lambda txn: write_flip(txn, slot.slot, at, membership, state_hash, time_ms), reset, FLIP)

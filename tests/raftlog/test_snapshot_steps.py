@@ -43,8 +43,9 @@ async def test_a_snapshot_replaces_the_state_in_its_steps_and_the_old_rows_go_in
     assert (wanted(peer), peer.rows, peer.spare_rows, peer.stored) == (["installed"], [A, B], [], [])
     assert len(peer.store.disk.readers) == 1 and peer.node.compact_to(9, False)[0]
     assert peer.store.steps[-4:] == ["snapshot.flip", *["snapshot.clear"] * 3]
+    assert peer.journal[-1] == "snapshot installed", "a kill may come before the next save"
     await peer.append(C, term=2)
-    assert peer.rows == [A, B, C] and "snapshot installed" in peer.journal
+    assert peer.rows == [A, B, C] and peer.journal.count("snapshot installed") == 1
 
 
 @pytest.mark.parametrize(
