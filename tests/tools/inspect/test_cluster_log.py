@@ -13,7 +13,7 @@ from shardkv.protocol import Put, SetStep, Transact, encode_command
 from shardkv.raftlog import authors
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.machine import encode_operations, plain
-from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
+from shardkv.raftlog.types import GIVEN_UP, Addition, Entry, EntryKind, LogId, Member, Membership
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import MEMBERS, NOON_MS, Made, command, commands, noop
 from tests.tools.inspect.small_peer import damage_record
@@ -123,3 +123,15 @@ def test_each_change_of_members_is_told_in_its_place_and_with_no_other_time(tmp_
     events = [(event["text"].split(":")[0], event["time_ms"]) for event in rows("timeline", tmp_path)]
     assert events == [(text, entry.time_ms) for text, entry in zip(said, log, strict=True)]
     assert [row["text"].split("; now")[0] for row in rows("log", tmp_path)] == [f"membership: {text}" for text in said]
+
+
+def test_the_disks_of_a_new_learner_are_not_told_as_replacements(tmp_path: Path) -> None:
+    def members(index: int, incarnation: int, disk: int) -> Entry:
+        found = Membership(MEMBERS.voters, (Member(3, incarnation),), additions=(Addition(3, "h:1", disk),))
+        return Entry(LogId(2, index), EntryKind.MEMBERSHIP, dumps(pack_membership(found)), NOON_MS, found.level)
+
+    log = [members(2, 103, 0), members(3, 104, 77), members(4, 104, GIVEN_UP), members(5, 105, 0), members(6, 106, 88)]
+    Made(0, log, 6).write(tmp_path)
+    said = [row["text"].split("; now")[0].removeprefix("membership: server-1-3 ") for row in rows("log", tmp_path)]
+    assert said[1].startswith("added as a learner at h:1")
+    assert said[2:] == ["has a disk admitted", "gives up its disk", "has its old disk shut out", "has a disk admitted"]

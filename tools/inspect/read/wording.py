@@ -233,8 +233,8 @@ def _fate_of(peer: int, old: Membership, new: Membership) -> str:
         return f"added as {role}"
     if old.is_voter(peer) != new.is_voter(peer):
         return f"becomes {role}"
-    if added and added != old.addition_of(peer) and added.disk in (0, GIVEN_UP):
-        return "gives up its disk" if added.disk else "has its old disk shut out"
+    if added and added != old.addition_of(peer):
+        return {0: "has its old disk shut out", GIVEN_UP: "gives up its disk"}.get(added.disk, "has a disk admitted")
     return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
 
 
