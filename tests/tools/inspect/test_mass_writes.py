@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import shlex
 import shutil
+import subprocess
+from pathlib import Path
 
 import pytest
 import trio
@@ -58,15 +60,81 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
         code, out, said = run(*shlex.split(scan)[2:])
         assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS, "good")
         assert code == 0 and "middle" not in said
-        files = [line.split()[-1] for line in run("history", tmp_path, KEYS[30])[1].splitlines() if "--at" in line]
-        assert files[-2:] == [f"before-{found['first_ms']}.jsonl", "before.jsonl"]
         inside = "scan", tmp_path, "--at", iso(found["last_ms"] - 100)
-        assert f"The last time before it is {iso(found['first_ms'] - 1)}" in run(*inside)[2]
+        assert f"Only to undo that, use {iso(found['first_ms'] - 1)}" in run(*inside)[2]
         assert "middle" not in run(*inside, "--prefix", "other")[2] + run(*inside[:3], iso(found["last_ms"]))[2]
         assert "now 14" in run("history", tmp_path, "counter")[1]
         owner = json.loads(run("history", tmp_path, KEYS[-1], "--json")[1].splitlines()[0])["peer"]
         shutil.rmtree(tmp_path / ({"server-1-0", "server-2-0"} - {owner}).pop() / "past")
         assert not mass_write(KEYS[-1])["whole"]
+
+
+@pytest.fixture(scope="module")
+def busy(tmp_path_factory) -> Path:
+    """An application writes batches before and after somebody else deletes KEYS[:2]."""
+    folder = tmp_path_factory.mktemp("busy")
+
+    async def body(world) -> None:
+        cluster = SimCluster(world, controllers=1, replicas=1, shards=2, service=True)
+        for gid in (0, 1):
+            cluster.group(gid).start()
+        await cluster.controller_client().init({1: cluster._servers(1)}, deadline_s=30.0)
+        app = cluster.client()
+        for key in ("it's/00a", "it's/00b", "it's/00c", "it's/00d"):
+            await cluster.client().put(key, b"unwanted")
+        await app.put_many(dict.fromkeys(KEYS, b"good"), check=True)
+        await app.delete_many(["it's/00a", "it's/00b", "gone"])
+        await app.delete("it's/00c")
+        await app.put_many(dict.fromkeys(KEYS[2:], b"good"), check=True)
+        await app.delete_many(["it's/00d"])
+        await trio.sleep(2)
+        await cluster.client().delete_many(KEYS[:2])
+        await trio.sleep(2)
+        for _ in range(25):
+            await app.put_many(dict.fromkeys(KEYS[1:], b"later"), check=True)
+            await trio.sleep(4)
+        await app.put_many({f"slow/{n}": b"" for n in range(10)}, check=True)
+        cluster.group(1).crash(0)
+        await trio.sleep(5)
+        cluster.group(1).start(0)
+        await app.put_many({f"slow/{n}": b"" for n in range(10, 20)}, check=True)
+        await cluster.snapshot(1)
+        write_directories(cluster._raft_groups(), folder)
+
+    simulate(body, seed=1)
+    return folder
+
+
+def named_for(folder: Path, key: str) -> list[tuple[str, int]]:
+    with in_this_process():
+        end = json.loads(run("history", folder, key, "--json")[1].splitlines()[-1])
+    return [(one["kind"], one["keys"]) for one in end["mass_writes"]]
+
+
+@pytest.mark.slow
+def test_a_key_is_part_only_of_the_writes_that_have_it(busy) -> None:
+    assert named_for(busy, "it's/00c") == []
+    assert named_for(busy, "it's/00a") == [("delete", 4)]
+
+
+@pytest.mark.slow
+def test_a_pause_ends_a_load_unless_it_waited_for_a_leader(busy) -> None:
+    assert named_for(busy, KEYS[1]) == [("delete", 2), *[("load", 59)] * 24]
+    assert named_for(busy, "slow/19") == [("load", 20)]
+
+
+@pytest.mark.slow
+def test_the_recipe_finds_the_accident_among_the_batches_of_an_application(busy) -> None:
+    page = (Path(__file__).parents[3] / "docs/operating/point-in-time.md").read_text()
+    choice = next(line for line in page.splitlines() if line.endswith("> save.sh")).split("|", 1)[1].split(">")[0]
+    with in_this_process():
+        history = run("history", busy, KEYS[1])[1]
+        chosen = subprocess.run(["sh", "-c", choice], input=history, capture_output=True, text=True, check=True).stdout
+        scan, saving = chosen.split(" > ")
+        code, out, said = run(*shlex.split(scan)[2:])
+    assert saving == "before.part && mv before.part before.jsonl\n"
+    assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS[:10], "good")
+    assert code == 0 and "middle" not in said
 
 
 @pytest.mark.slow

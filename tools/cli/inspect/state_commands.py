@@ -326,7 +326,7 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     lines say what is not known. The exit code is 1 if a corrupt log, state or export is the reason; other gaps leave it
     at 0. For an entry that is not known to be committed, it shows what the entry would do.
 
-    In a cluster, it ends with the mass delete or load that hit the key, and a command that saves the keys from before it.
+    In a cluster, it ends with each mass delete or load that hit the key, and a command that saves the keys from before it.
 
     \b
     Example: shardkv inspect history shardkv-data greeting
@@ -346,7 +346,7 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     if unread := [*scope.aside, *scope.beside]:
         way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
         warn(f"not read: {', '.join(map(str, unread))}. {way}")
-    undos = [(one, _undo(one, directory, is_last=one is found.mass_writes[-1])) for one in found.mass_writes]
+    undos = [(one, _undo(one, directory)) for one in found.mass_writes]
     if as_json:
         *rows, end = found.rows()
         end["mass_writes"] = [asdict(one) | {"command": undo} for one, undo in undos]
@@ -357,18 +357,16 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
         for lines in _history_lines(found, is_old_disk=name == INSIDE or name.endswith((REPLACED, REMOVED))):
             click.echo(screen.text(lines))
         for one, undo in undos:
-            click.echo(screen.text(f"-- the key was part of {one.text}"))
-            click.echo(screen.text("-- this saves the keys as they were before it, for `shardkv load`:"))
+            click.echo(screen.text(f"-- the key was part of {one.text}. This saves the keys from before it:"))
             click.echo(undo)  # not folded, so that it can be pasted
     sys.exit(NEGATIVE if found.damaged else 0)
 
 
-def _undo(write: MassWrite, directory: Path, *, is_last: bool) -> str:
+def _undo(write: MassWrite, directory: Path) -> str:
     in_hex = not is_text(prefix := bytes.fromhex(write.prefix))
     shown = write.prefix if in_hex else prefix.decode()
     scan = command("shardkv inspect scan", directory, at=write.before, prefix=shown or None, hex=in_hex, json=True)
-    name = "before" if is_last else f"before-{write.first_ms}"
-    return f"{scan} > {name}.part && mv {name}.part {name}.jsonl"  # a rerun fails once the past has expired
+    return f"{scan} > before.part && mv before.part before.jsonl"  # a rerun fails once the past has expired
 
 
 def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:

@@ -200,7 +200,7 @@ class _Directories:
         places = {gid: list(group.disks) for gid, group in self._groups.items() if gid not in self._without}
         places |= {gid: [] for gid in self._controllers.owners if gid and gid not in places}
         for one in mass_writes_at(places, at_ms, self._question.keys) if at_ms else ():
-            found.notes.append(f"this time is in the middle of {one.text}. The last time before it is {one.before}")
+            found.notes.append(f"this time is in the middle of {one.text}. Only to undo that, use {one.before}")
         if self._question.with_undecided:
             found.notes += self._token_notes(found.header)
         return found

@@ -98,7 +98,8 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
         limits += _name_recoveries(known, operations, owner.head["shard"])
         newest = sorted(heads, key=lambda place: heads[place].last, reverse=True)
         serving = {*gids, *(known[-1].shards if known else ())} - {0}
-        mass = mass_writes_of({gid: [at for at in newest if heads[at].gid == gid] for gid in serving}, operations)
+        disks = {gid: [at for at in newest if heads[at].gid == gid] for gid in serving}
+        mass = mass_writes_of(disks, question.key, operations)
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
     return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged, mass_writes=mass)
 
