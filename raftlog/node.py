@@ -888,6 +888,8 @@ class Node:
 
     def journal_with(self, name: str) -> list[JournalRecord]:
         """See `SnapshotHost.journal_with`."""
+        if self._stopping:  # the next start knows a clean stop by the last line
+            return []
         self._note([JournalEvent(name, self.core.state.term, None)])
         journal, self._journal = self._journal, []
         return journal

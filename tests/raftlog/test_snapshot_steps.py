@@ -1,6 +1,7 @@
 """Each end of a snapshot's transfer alone, chunk by chunk: damaged and late chunks, full disks, silence and races."""
 
 import pytest
+import trio
 
 from shardkv.raftlog import snapshot
 from shardkv.raftlog.codec import dumps
@@ -46,6 +47,17 @@ async def test_a_snapshot_replaces_the_state_in_its_steps_and_the_old_rows_go_in
     assert peer.journal[-1] == "snapshot installed", "a kill may come before the next save"
     await peer.append(C, term=2)
     assert peer.rows == [A, B, C] and peer.journal.count("snapshot installed") == 1
+
+
+async def test_an_installation_that_ends_after_a_stop_leaves_the_stop_as_the_last_line(autojump_clock):
+    peer = await with_state()
+    peer.store.held = "snapshot.flip"
+    await peer.chunk(0, [A], [A])
+    with trio.fail_after(60):
+        await peer.node.stop()
+    await peer.store.go_on()
+    await peer.wait()
+    assert (peer.log.steps[-1], peer.journal[-1]) == ("snapshot.reset", "stop")
 
 
 @pytest.mark.parametrize(
