@@ -24,7 +24,7 @@ The last case is the expensive one. The peer may have acknowledged the lost entr
 peer does not vote, campaign or count for a majority. So it cannot help to elect a leader that lacks a committed
 entry. `HardState.log_end` shows that the last entries are missing even if nothing else does.
 
-A peer that is alone in its group cannot get entries from anybody. It refuses to start.
+The only voter of a group cannot get entries from anybody. It refuses to start.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import REPAIRED, ZERO, Entry, EntryKind, HardState, InitialState, LogId, Membership, Mode
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
-from shardkv.store.stamp import PLAIN_VERSION, raise_stamp
+from shardkv.store.stamp import PLAIN_VERSION, owner_of, raise_stamp
 
 START = durable_step("start", "a starting peer records its start")
 REDO = durable_step("start.redo", "an interrupted installation is finished")
@@ -278,7 +278,7 @@ def repair(txn: WriteTxn, applied: Base | None, alone: bool) -> list[str]:
         if not found.bad:
             notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
         hard = _owing(hard, found)
-        _not_alone(found, base, last, alone)
+        _not_alone(found, base, last, alone, owner_of(txn))
     _write(txn, base, last, replace(hard, commit=max(base[0].index, min(hard.commit, last.index)), log_end=last))
     return notes
 
@@ -401,14 +401,16 @@ def _owing(hard: HardState, found: _Entries) -> HardState:
     return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
 
 
-def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool) -> None:
-    """Entries behind the damage count too: the group may have grown or shrunk since, and the settings need not say so."""
+def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool, incarnation: int | None) -> None:
+    """Entries behind the damage count too: the members may have changed since, and the settings need not say so."""
     kept = latest = base[1]
     for index, entry in found.good.items():
         if index > base[0].index and entry.kind is EntryKind.MEMBERSHIP:
             latest = unpack_membership(loads(entry.data))
             kept = latest if index <= last.index else kept
-    if 1 in (len(kept.peers), len(latest.peers)) or (alone and not kept.peers and len(latest.voters) < 2):
+    voters = [voter.incarnation for voter in latest.voters]
+    is_only_voter = len(latest.peers) == 1 if incarnation is None else voters == [incarnation]
+    if is_only_voter or len(kept.peers) == 1 or (alone and not kept.peers and len(voters) < 2):
         raise CorruptLog(
             f"{found.bad[0] if found.bad else 'the end of the log is missing'}; no other peer has these entries"
         )

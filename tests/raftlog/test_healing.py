@@ -231,6 +231,19 @@ def test_a_peer_that_only_its_settings_call_alone_does_not_cut_its_log(base: int
     assert index_key(10) in disk.log.tables["entries"].records
 
 
+@pytest.mark.parametrize("is_voter", [False, True])
+def test_the_only_voter_does_not_cut_its_log_but_its_learner_does(is_voter: bool) -> None:
+    disk = Disk(members=Membership((Member(0, 7),), (Member(1, 8),)))
+    with disk.writing() as txn:
+        write_stamp(txn, Stamp("log", bytes(16), 1, *((0, 7) if is_voter else (1, 8))))
+    disk.log.corrupt("entries", index_key(8))
+    if is_voter:
+        with pytest.raises(CorruptLog, match="no other peer has these entries"):
+            disk.recover()
+    else:
+        assert last(disk.recover()) == 7
+
+
 def test_members_on_the_disk_count_more_than_the_settings() -> None:
     disk = Disk(applied=0)
     disk.log.corrupt("entries", index_key(8))
