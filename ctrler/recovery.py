@@ -124,6 +124,10 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         for gid, addresses in order.new_groups.items():
             if gid not in current.groups:  # the operator's files may be older than what a member has reported
                 await controller.directory.report(gid, addresses)
+                async with controller.directory.placing(
+                    gid
+                ):  # as for a join: another group may have used the free number
+                    await controller.directory.place(gid, tuple(addresses.values()))
         for group in await controller.directory.groups(config):
             if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
                 await _prepare(controller, group, order, config.num, level)

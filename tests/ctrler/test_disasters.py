@@ -18,6 +18,7 @@ from shardkv.machine.shards import State
 from shardkv.protocol import (
     DeleteShard,
     Freeze,
+    Identify,
     Install,
     InstallChunk,
     Keep,
@@ -89,6 +90,21 @@ async def test_a_group_is_retired_only_by_controllers_that_have_a_configuration_
     for level in (features.REPAIRS, features.RECORDED_REQUESTS - 1, features.RECORDED_REQUESTS):
         await give_up(controller, 2, request=asked(b"r", 2), level=level)
         assert (rig.solo.repairs().retired, len(rig.solo.repairs().asked)) == ({2}, level == features.RECORDED_REQUESTS)
+
+
+@pytest.mark.parametrize("identity", [0, 5])
+@on_fakes
+async def test_a_recovery_forgets_a_twin_that_reported_while_the_number_of_its_target_was_free(rig, identity):
+    controller = await rig.cluster(1, 2)
+    await controller.leave([2])
+    twin = rig.new_group(2, "twin")
+    if identity:
+        twin.box.do(Identify(identity))
+    await controller.directory.report(2, {"server-2-7": "twin"})
+    await give_up(controller, 1)
+    await recovery(rig, controller, order(1, to=[2]))
+    assert 2 in (await controller.read_state()).running.config.groups
+    assert await controller.directory.addresses(2) == peers(2)[2]
 
 
 @on_fakes
