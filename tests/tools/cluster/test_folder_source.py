@@ -180,6 +180,29 @@ async def test_a_shard_counts_as_copied_only_at_its_owner(tmp_path, monkeypatch)
         await cluster.kill_all()
 
 
+@pytest.mark.slow
+async def test_a_write_after_the_copy_and_a_join_only_warns(tmp_path, monkeypatch, capsys):
+    async with shardkv.open(tmp_path / "notes") as kv:
+        await kv.put("old", b"1")
+    cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
+
+    async def then_a_write(*given):
+        await install_all(*given)
+        manifest = cluster.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            await controller_client(rpc, manifest.controllers).init({1: manifest.groups[1].addresses})
+        async with shardkv.connect(cluster.folder) as kv:
+            await kv.put("new", b"1")
+
+    monkeypatch.setattr(Installer, "install_all", then_a_write)
+    try:
+        with open_source(tmp_path / "notes", 1) as source:
+            await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1, shards=1, source=source))
+        assert "1 of 1 shards may lack keys" in capsys.readouterr().err and cluster.manifest.published
+    finally:
+        await cluster.kill_all()
+
+
 async def test_no_group_joins_before_the_copy_is_finished(tmp_path: Path) -> None:
     """The join would create empty shards, and the copy would take them for finished."""
     async with shardkv.open(tmp_path / "notes") as kv:

@@ -42,6 +42,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.old_keys import Source, outside_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client
+from shardkv.tools.common.failure import warn
 
 
 class FolderSource(Source):
@@ -101,8 +102,8 @@ class FolderSource(Source):
 
     async def _compare(self, targets: Iterable[GroupCaller], owners: Sequence[int]) -> None:
         """A join from elsewhere has created the shards that it did not find. They are empty, and have the number of the copy,
-        so the `Installer` has taken them for finished. Raises `ClusterError` unless all shards have the folder's size
-        at their `owners`: the join may have named other groups than the copy."""
+        so the `Installer` has taken them for finished. Raises `ClusterError` if a shard with lasting keys is empty at its
+        owner, which need not be the group that got the copy. Other differences may be right, so they only warn."""
         served = {
             row.shard: (row.rows, row.size)
             for target in targets
@@ -110,11 +111,15 @@ class FolderSource(Source):
             if row.state == "serving" and owners[row.shard] == target.gid
         }
         summaries = enumerate(map(self.summary, range(self.shards)))
-        if differ := sum(served.get(shard) != (summary.rows, summary.size) for shard, summary in summaries):
+        differ = {shard: one for shard, one in summaries if served.get(shard) != (one.rows, one.size)}
+        text = f"a group has joined during the copy, and {len(differ)} of {self.shards} shards may lack keys"
+        if any(one.rows and not one.time_ms and not served.get(shard, (0, 0))[0] for shard, one in differ.items()):
             raise ClusterError(
-                f"a group has joined during the copy, and {differ} of {self.shards} shards may lack keys. The folder still "
-                f"has all: copy it into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
+                f"{text}. The folder still has all: copy it into a new --dir. To keep this cluster as it is, remove "
+                f"`source` from {MANIFEST_FILE}"
             )
+        if differ:
+            warn(f"{text}, unless those have expired or were written since. Compare them with the folder")
 
     def summary(self, shard: int) -> Summary:
         """See `OldShards`."""
