@@ -290,25 +290,29 @@ class TcpServer:
 
     async def _connection(self, stream: trio.SocketStream) -> None:
         who = "?"
-        self.connections += 1
         try:
             async with stream:
-                if self.connections > self._limits.connections_max:
-                    self.counts.cut["connections"] += 1
-                    self._troubles(
-                        f"more than {self._limits.connections_max} connections: one is closed", "connections"
-                    )
-                    if not self._newcomers.close_one():
+                self.connections += 1
+                try:
+                    if not self._make_room():
                         return
-                with suppress(OSError):  # it may be gone already: then reading says so
-                    who = _name(stream)
-                    tune(stream, self._limits.silence_s)
-                with suppress(trio.BrokenResourceError, OSError):
-                    await self._talk(stream, who)
+                    with suppress(OSError):  # it may be gone already: then reading says so
+                        who = _name(stream)
+                        tune(stream, self._limits.silence_s)
+                    with suppress(trio.BrokenResourceError, OSError):
+                        await self._talk(stream, who)
+                finally:
+                    self.connections -= 1  # before `aclose` yields, or a closed connection would keep a new one out
         except FrameError as error:
             self._troubles(f"the connection of {who} is closed: {error}", str(error))
-        finally:
-            self.connections -= 1
+
+    def _make_room(self) -> bool:
+        """Above the limit, close a connection that has not proved a token. False if there is none."""
+        if self.connections <= self._limits.connections_max:
+            return True
+        self.counts.cut["connections"] += 1
+        self._troubles(f"more than {self._limits.connections_max} connections: one is closed", "connections")
+        return self._newcomers.close_one()
 
     async def _talk(self, raw: trio.SocketStream, who: str) -> None:
         deframer = Deframer(MAX_HANDSHAKE_BYTES)

@@ -7,7 +7,7 @@ import os
 import socket
 import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import pairwise
 from random import Random
@@ -45,6 +45,7 @@ from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Stream
 from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld
+from tests.support.waiting import eventually
 
 PEER = Hello(Kind.PEER, CLUSTER, GID, sender=1, incarnation=INCARNATION, to=0)
 CLIENT = Hello(Kind.CLIENT, CLUSTER, GID)
@@ -578,6 +579,26 @@ async def test_each_connection_of_a_flood_closes_another_one() -> None:
             await trio.sleep(0.01)
         await trio.testing.wait_all_tasks_blocked(0.01)
         assert server.connections <= 3
+
+
+@pytest.mark.parametrize("passes", range(6))
+async def test_connections_that_have_just_ended_keep_nobody_out(passes: int) -> None:
+    """A flood ends, and a client connects a few passes of the event loop later."""
+    async with port(ServerLimits(clients_max=2, connections_max=3, handshake_s=10 * LIMIT_S)) as (world, _, _):
+        server = world.servers[0]
+        for _ in range(20):  # the tasks of one pass run in random order
+            with ExitStack() as flood:
+                for _ in range(3):
+                    flood.enter_context(socket.create_connection(world.addresses[0]))
+                await eventually(lambda: server.connections == 3)
+                await trio.testing.wait_all_tasks_blocked()
+            for _ in range(passes):
+                await trio.lowlevel.checkpoint()
+            client = trio.socket.from_stdlib_socket(socket.create_connection(world.addresses[0]))
+            async with trio.SocketStream(client) as stream:
+                await stream.send_all(CLIENT.encode())
+                assert decode_welcome(bytes(await stream.receive_some(512))[4:]).answer is Answer.WELCOME
+            await eventually(lambda: not server.connections)
 
 
 async def test_requests_that_never_become_whole_take_no_memory_for_ever() -> None:
