@@ -460,8 +460,14 @@ class Controller(Records):
     async def repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int] = frozenset()
     ) -> int:
-        """Post a repair, and carry it out: wait until somebody has installed the shards in `copied`. All others are where
-        `config` has them already. Returns its number. Raises `Refused` if it is cancelled, and `Maybe`."""
+        """`post_repair`, then `finish_repair`."""
+        return await self.finish_repair(await self.post_repair(repair, config, request, copied))
+
+    async def post_repair(
+        self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int]
+    ) -> ConfigState:
+        """Post a repair. It will wait until somebody has installed the shards in `copied`. All others are where `config` has
+        them already. Raises `Maybe`."""
         state = await self.read_state()
         if state.running is not None or state.current.num != repair.after:
             raise Maybe("another change came first; ask again")
@@ -469,6 +475,10 @@ class Controller(Records):
         posted = await self._put_next(state, Change(config, request, installs=copied))
         if posted is None:
             raise Maybe("another change came first; ask again")
+        return posted
+
+    async def finish_repair(self, posted: ConfigState) -> int:
+        """Carry out a posted repair. Returns its number. Raises `Refused` if it is cancelled."""
         return num_of(await self._finish(posted))
 
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:

@@ -121,20 +121,21 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
             if one.asked.id != request and set(one.asked.lost) & set(lost):  # a command of an earlier release
                 raise OtherRecovery(one.asked)
         config = _without(current, lost, order, controller.repairs())
-        for gid, addresses in order.new_groups.items():
-            if gid not in current.groups:  # the operator's files may be older than what a member has reported
-                await controller.directory.report(gid, addresses)
-                async with controller.directory.placing(
-                    gid
-                ):  # as for a join: another group may have used the free number
-                    await controller.directory.place(gid, tuple(addresses.values()))
-        for group in await controller.directory.groups(config):
-            if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
-                await _prepare(controller, group, order, config.num, level)
-    copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
-    text = f"recovery of {listed('group', lost)}" + f": {order.text}" * bool(order.text)
-    repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
-    num = await controller.repair(repair, config, request, copied)
+        copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
+        text = f"recovery of {listed('group', lost)}" + f": {order.text}" * bool(order.text)
+        repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
+        # The operator's files may be older than what a member has reported.
+        joining = {gid: addresses for gid, addresses in order.new_groups.items() if gid not in current.groups}
+        for gid, addresses in joining.items():
+            await controller.directory.report(gid, addresses)
+        async with controller.directory.placing(*joining):  # as for a join: another group may use a free number
+            for gid, addresses in joining.items():
+                await controller.directory.place(gid, tuple(addresses.values()))
+            for group in await controller.directory.groups(config):
+                if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
+                    await _prepare(controller, group, order, config.num, level)
+            posted = await controller.post_repair(repair, config, request, copied)
+    num = await controller.finish_repair(posted)
     if not controller.repairs().left_out.isdisjoint(lost):
         await _delete_frozen(controller, config, copied)
     return num

@@ -108,6 +108,19 @@ async def test_a_recovery_forgets_a_twin_that_reported_while_the_number_of_its_t
 
 
 @on_fakes
+async def test_no_report_comes_between_the_addresses_of_a_recovery_and_its_post(rig):
+    controller = await rig.cluster(1)
+    await give_up(controller, 1)
+    rig[2].before(Method.PEER_UPGRADE, partial(trio.sleep, 0.3))
+    rig.new_group(2, "twin")
+    await recovery(rig, controller, order(1, to=[2]))
+    with pytest.raises(Refused, match="has shown that it belongs"):
+        await controller.directory.report(2, {"server-2-0": "twin"})
+    assert 2 in (await controller.read_state()).running.config.groups
+    assert await controller.directory.addresses(2) == peers(2)[2]
+
+
+@on_fakes
 async def test_no_change_needs_a_retired_group_or_uses_its_number_again(rig):
     controller = await rig.cluster(1, 2, 3)
     await give_up(controller, 3, 4)
