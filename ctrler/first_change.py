@@ -79,7 +79,7 @@ def has_a_past(rows: Sequence[ShardStatus], given: Collection[int], num: int) ->
     return bool(held) and held != {(shard, "serving", num) for shard in given}
 
 
-async def statuses_in(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
+async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
     """As any of its peers has them. Absent ones may be left out. Raises `Unavailable`."""
     reply = await held_shards(group, deadline_s, deadline_s / 4)
     return statuses_of(reply) if reply.code is Code.OK else []
@@ -99,7 +99,7 @@ async def _fits(
     with trio.move_on_after(CATCH_UP_S), suppress(Unavailable):
         while _held(rows) < wanted:
             await trio.sleep(CATCH_UP_S / 20)
-            if _held(rows := await statuses_in(group, deadline_s)) == wanted:
+            if _held(rows := await _shards_of(group, deadline_s)) == wanted:
                 return True
     return False
 
@@ -111,7 +111,7 @@ async def refuse_a_past(config: ShardConfig, groups: Sequence[ShardGroup], heard
 
     async def ask(group: ShardGroup) -> None:
         with suppress(Unavailable):
-            if not await _fits(group, config, await statuses_in(group, ANSWER_S), ANSWER_S, heard=group.gid in heard):
+            if not await _fits(group, config, await _shards_of(group, ANSWER_S), ANSWER_S, heard=group.gid in heard):
                 old.add(group.gid)
 
     await for_all(groups, ask)
@@ -126,7 +126,7 @@ async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], rep
     async def wait_for(group: ShardGroup) -> None:
         for shard in config.shards_of(group.gid)[:1]:
             report(MoveStep(shard, "probe", group.gid, trio.current_time()), shard)
-            rows = await statuses_in(group, 4 * ANSWER_S)
+            rows = await _shards_of(group, 4 * ANSWER_S)
             fits = await _fits(group, config, rows, 4 * ANSWER_S)
             report(None, shard)
             if fits and any(row.state == "staging" and row.rows for row in rows):

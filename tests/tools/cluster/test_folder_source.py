@@ -132,6 +132,7 @@ async def test_a_first_join_from_elsewhere_is_not_taken_for_the_copy(tmp_path, m
     """Only commands that read cluster.toml know of the copy. Any other join creates empty shards where it finds none."""
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put_many({f"key-{number}": b"1" for number in range(50)})
+        await kv.put("key-0", b"1", ttl=3600)  # keys that expire excuse no empty shard
     cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
     small = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 2}
 
@@ -174,31 +175,42 @@ async def test_a_shard_counts_as_copied_only_at_its_owner(tmp_path, monkeypatch)
 
     monkeypatch.setattr(Installer, "install_all", after_a_join)
     try:
-        with open_source(tmp_path / "notes", 2) as source, pytest.raises(ClusterError, match="1 of 2 shards may lack"):
+        with open_source(tmp_path / "notes", 2) as source, pytest.raises(ClusterError, match="1 of 2 shards lack"):
             await cluster.up(Layout(ctrl_peers=1, groups=2, replicas=1, shards=2, source=source))
     finally:
         await cluster.kill_all()
 
 
 @pytest.mark.slow
-async def test_a_write_after_the_copy_and_a_join_only_warns(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("event", ["put", "delete", "move", "put before the copy"])
+async def test_a_join_only_warns_if_no_shard_is_known_to_lack_the_copy(tmp_path, monkeypatch, capsys, event):
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put("old", b"1")
     cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
 
-    async def then_a_write(*given):
-        await install_all(*given)
+    async def with_a_join(*given):
+        if event != "put before the copy":
+            await install_all(*given)
         manifest = cluster.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
-            await controller_client(rpc, manifest.controllers).init({1: manifest.groups[1].addresses})
-        async with shardkv.connect(cluster.folder) as kv:
-            await kv.put("new", b"1")
+        async with network(manifest.cluster, manifest.token) as rpc, shardkv.connect(cluster.folder) as kv:
+            controllers = controller_client(rpc, manifest.controllers)
+            await controllers.init({gid: manifest.groups[gid].addresses for gid in (1, 2)})
+            if event == "move":
+                async with trio.open_nursery() as nursery:  # until it has begun
+                    nursery.start_soon(controllers.move, 0, 3 - (await controllers.query()).shards[0])
+                    while (routing := await controllers.routing()).next is None and routing.current.num == 1:
+                        pass
+                    nursery.cancel_scope.cancel()
+            else:
+                await (kv.delete("old") if event == "delete" else kv.put("new", b"1"))
+        if event == "put before the copy":
+            await install_all(*given)
 
-    monkeypatch.setattr(Installer, "install_all", then_a_write)
+    monkeypatch.setattr(Installer, "install_all", with_a_join)
     try:
         with open_source(tmp_path / "notes", 1) as source:
-            await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1, shards=1, source=source))
-        assert "1 of 1 shards may lack keys" in capsys.readouterr().err and cluster.manifest.published
+            await cluster.up(Layout(ctrl_peers=1, groups=2, replicas=1, shards=1, source=source))
+        assert "keys may be missing" in capsys.readouterr().err and cluster.manifest.published
     finally:
         await cluster.kill_all()
 

@@ -11,23 +11,25 @@ their hash until then."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from functools import cached_property
 from pathlib import Path
 from random import SystemRandom
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.first_change import statuses_in
+from shardkv.config import ShardConfig
+from shardkv.ctrler.rebuild import holdings
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import Page, checked_page, read_page
-from shardkv.machine.shards import scope_of
+from shardkv.machine.shards import State, scope_of
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
 from shardkv.places import MANIFEST_FILE
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.shard_copy import Summary
@@ -97,29 +99,29 @@ class FolderSource(Source):
             await publish(outside_controller(rpc, manifest), config, groups, wall_ms)
             return
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=None)
-        if routing.current.num or routing.next is not None:
-            await self._compare(targets.values(), (routing.next or routing.current).shards)
+        if (config_now := routing.current if routing.current.num else routing.next) is not None:
+            await self._check_after_join(targets, config_now, level)
 
-    async def _compare(self, targets: Iterable[GroupCaller], owners: Sequence[int]) -> None:
-        """A join from elsewhere has created the shards that it did not find. They are empty, and have the number of the copy,
-        so the `Installer` has taken them for finished. Raises `ClusterError` if a shard with lasting keys is empty at its
-        owner, which need not be the group that got the copy. Other differences may be right, so they only warn."""
-        served = {
-            row.shard: (row.rows, row.size)
-            for target in targets
-            for row in await statuses_in(target, DEADLINE_S)
-            if row.state == "serving" and owners[row.shard] == target.gid
-        }
-        summaries = enumerate(map(self.summary, range(self.shards)))
-        differ = {shard: one for shard, one in summaries if served.get(shard) != (one.rows, one.size)}
-        text = f"a group has joined during the copy, and {len(differ)} of {self.shards} shards may lack keys"
-        if any(one.rows and not one.time_ms and not served.get(shard, (0, 0))[0] for shard, one in differ.items()):
-            raise ClusterError(
-                f"{text}. The folder still has all: copy it into a new --dir. To keep this cluster as it is, remove "
-                f"`source` from {MANIFEST_FILE}"
-            )
-        if differ:
-            warn(f"{text}, unless those have expired or were written since. Compare them with the folder")
+    async def _check_after_join(self, targets: Mapping[int, GroupCaller], config: ShardConfig, level: int) -> None:
+        """A join from elsewhere has created the shards that it did not find. They have the number of the copy, so the
+        `Installer` has taken them for finished. Raises `ClusterError` if a shard with keys is certainly not the copy.
+        Otherwise it warns: after enough writes, a created shard looks like a copied one."""
+        text = "a group has joined during the copy"
+        if level >= features.REPAIRS:
+            held = {gid: (await holdings(targets[gid], DEADLINE_S)).shards for gid in targets.keys() & config.shards}
+            lacking = 0
+            for shard, gid in enumerate(config.shards):
+                if (record := held.get(gid, {}).get(shard)) is None:  # the first change creates it, if it has not yet
+                    is_created = config.num == 1
+                else:  # the copy has the folder's count of changes, and that never falls
+                    is_created = record.state == State.SERVING and record.changes < self._record.changes
+                lacking += is_created and self.summary(shard).rows > 0
+            if lacking:
+                raise ClusterError(
+                    f"{text}, and {lacking} of {self.shards} shards lack their keys. The folder still has all: copy it "
+                    f"into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
+                )
+        warn(f"{text}, so keys may be missing. Compare them with the folder")
 
     def summary(self, shard: int) -> Summary:
         """See `OldShards`."""
