@@ -326,7 +326,7 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     lines say what is not known. The exit code is 1 if a corrupt log, state or export is the reason; other gaps leave it
     at 0. For an entry that is not known to be committed, it shows what the entry would do.
 
-    In a cluster, it ends with each mass delete or load that hit the key, and a command that saves the keys from before it.
+    In a cluster, it ends with the mass deletes and loads that it can infer, and commands that save the keys from before them.
 
     \b
     Example: shardkv inspect history shardkv-data greeting
