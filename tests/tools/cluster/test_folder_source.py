@@ -182,14 +182,15 @@ async def test_a_shard_counts_as_copied_only_at_its_owner(tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("event", ["put", "delete", "move", "put before the copy"])
+@pytest.mark.parametrize("event", ["put", "delete", "move", "put before the copy", "expiry before the copy"])
 async def test_a_join_only_warns_if_no_shard_is_known_to_lack_the_copy(tmp_path, monkeypatch, capsys, event):
     async with shardkv.open(tmp_path / "notes") as kv:
-        await kv.put("old", b"1")
+        await kv.put("old", b"1", ttl=0.5 if event.startswith("expiry") else None)
+    await trio.sleep(0.5)
     cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
 
     async def with_a_join(*given):
-        if event != "put before the copy":
+        if not event.endswith("before the copy"):
             await install_all(*given)
         manifest = cluster.manifest
         async with network(manifest.cluster, manifest.token) as rpc, shardkv.connect(cluster.folder) as kv:
@@ -201,9 +202,9 @@ async def test_a_join_only_warns_if_no_shard_is_known_to_lack_the_copy(tmp_path,
                     while (routing := await controllers.routing()).next is None and routing.current.num == 1:
                         pass
                     nursery.cancel_scope.cancel()
-            else:
+            elif not event.startswith("expiry"):
                 await (kv.delete("old") if event == "delete" else kv.put("new", b"1"))
-        if event == "put before the copy":
+        if event.endswith("before the copy"):
             await install_all(*given)
 
     monkeypatch.setattr(Installer, "install_all", with_a_join)

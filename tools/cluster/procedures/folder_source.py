@@ -26,6 +26,7 @@ from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import Page, checked_page, read_page
 from shardkv.machine.shards import State, scope_of
+from shardkv.machine.versioned import decode_row
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
 from shardkv.places import MANIFEST_FILE
@@ -115,13 +116,22 @@ class FolderSource(Source):
                     is_created = config.num == 1
                 else:  # the copy has the folder's count of changes, and that never falls
                     is_created = record.state == State.SERVING and record.changes < self._record.changes
-                lacking += is_created and self.summary(shard).rows > 0
+                lacking += is_created and self._has_keys(shard)
             if lacking:
                 raise ClusterError(
                     f"{text}, and {lacking} of {self.shards} shards lack their keys. The folder still has all: copy it "
                     f"into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
                 )
         warn(f"{text}, so keys may be missing. Compare them with the folder")
+
+    def _has_keys(self, shard: int) -> bool:
+        """Whether a key of this shard has not expired."""
+        now_ms, after = self.summary(shard).time_ms, b""
+        while entries := self.page(shard, after, MAX_PAGE_BYTES).entries:
+            rows, _, after = checked_page(entries, after, shard, self.shards)
+            if any(not 0 < decode_row(b"", key, row).expires_ms <= now_ms for key, row in zip(*rows, strict=True)):
+                return True
+        return False
 
     def summary(self, shard: int) -> Summary:
         """See `OldShards`."""
