@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import shutil
 import sys
+from math import inf
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 import shardkv
 from shardkv.testing import ClusterError, ProcessCluster, SimCluster, settle, start_cluster
@@ -198,6 +200,17 @@ async def test_real_peers_refuse_what_they_cannot_do(tmp_path, autojump_clock):
         await settle(cluster)
     with pytest.raises(ClusterError, match="virtual time"):
         await cluster.__aenter__()
+
+
+@pytest.mark.parametrize(("threshold_s", "error"), [(0, "virtual time"), (inf, "virtual time"), (1.0, "started")])
+def test_real_peers_refuse_only_a_mock_clock_that_jumps_at_once_or_never(tmp_path, threshold_s, error):
+    async def up(layout):
+        raise ClusterError("started")
+
+    cluster = ProcessCluster(tmp_path, **ONE)
+    cluster.up = up
+    with pytest.raises(ClusterError, match=error):
+        trio.run(cluster.__aenter__, clock=MockClock(autojump_threshold=threshold_s))
 
 
 def test_a_simple_peer_that_was_stopped_has_ended_cleanly_and_a_killed_one_has_not(shardkv_sim):

@@ -6,6 +6,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from math import inf
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self, TypeVar
@@ -270,10 +271,12 @@ class ProcessCluster(Cluster):
 
     async def _begin(self) -> None:
         clock = trio.lowlevel.current_clock()
-        if isinstance(clock, VirtualClock) or (isinstance(clock, MockClock) and not clock.rate):
+        # A mock clock that jumps only after some idle time leaves the peers that time to answer.
+        is_mocked = isinstance(clock, MockClock) and not clock.rate and clock.autojump_threshold in (0, inf)
+        if isinstance(clock, VirtualClock) or is_mocked:
             raise WrongCall(
-                "real processes cannot run in the virtual time of `world`, `shardkv_sim` or a mock clock: "
-                "the fixture shardkv_both runs one test on real and on simulated peers"
+                "real processes cannot run in the virtual time of `world`, `shardkv_sim` or a mock clock that "
+                "jumps at once or never: the fixture shardkv_both runs one test on real and on simulated peers"
             )
         self._down_at_end = None
         try:
