@@ -29,18 +29,18 @@ STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke"}
 STEPS |= {"test", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
 
 
-def start(folder: Path, **what: str) -> subprocess.Popen[str]:
+def start(folder: Path, *steps: str, **what: str) -> subprocess.Popen[str]:
     shutil.copytree(ROOT / ".ci", folder / ".ci")
     for name, text in PROGRAMS.items():
         (folder / name).write_text(text)
         (folder / name).chmod(0o755)
     env = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", **what}
-    return subprocess.Popen(["bash", folder / ".ci/run"], env=env, stdout=subprocess.PIPE, text=True)
+    return subprocess.Popen(["bash", folder / ".ci/run", *steps], env=env, stdout=subprocess.PIPE, text=True)
 
 
-def run(folder: Path, **what: str) -> tuple[int, set[str], list[str]]:
+def run(folder: Path, *steps: str, **what: str) -> tuple[int, set[str], list[str]]:
     """The exit code, the failures that it names, and the words of each call of `make`."""
-    with start(folder, **what) as ci:
+    with start(folder, *steps, **what) as ci:
         said = ci.communicate()[0]
     return ci.returncode, set(re.findall(r"FAILED: .*?make (\S+?):? ", said)), lines(folder / "calls")
 
@@ -88,6 +88,32 @@ def test_all_steps_run_and_each_failure_is_named(tmp_path: Path) -> None:
 
 def test_nothing_runs_without_the_set_up(tmp_path: Path) -> None:
     assert run(tmp_path, FAILS="setup") == (1, {"setup"}, ["setup"])
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("step", ["test", *sorted(STEPS - {"test"})])
+def test_a_named_step_runs_alone_after_what_it_needs(step: str, tmp_path: Path) -> None:
+    with start(tmp_path, step) as ci:
+        last_line = ci.communicate()[0].splitlines()[-1]
+    needs = ["setup", "test-tools"] if step in ("test-processes", "test-rest") else ["setup"]
+    assert [call.split()[0] for call in lines(tmp_path / "calls")] == list(dict.fromkeys([*needs, step]))
+    assert ci.returncode == 0 and last_line.endswith(f"only these steps were asked for: {step}")
+
+
+def test_named_steps_keep_their_options_and_their_failures_are_named(tmp_path: Path) -> None:
+    code, failed, calls = run(tmp_path, "smoke", "test", "types", "test", FAILS="types", LEAVES="smoke")
+    assert (code, failed, len(calls), still_running(tmp_path)) == (1, {"types", "smoke"}, 4, [])
+    assert calls[2].startswith("test ARGS=--no-skips ")
+
+
+@pytest.mark.parametrize(("word", "code"), [("tests", 2), ("", 2), ("test smoke", 2), ("--help", 0)])
+def test_an_unknown_step_starts_nothing_and_the_steps_are_listed(
+    word: str, code: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with start(tmp_path, "lint", word) as ci:
+        said = ci.communicate()[0] + capfd.readouterr().err
+    assert (ci.returncode, set(said.partition("The steps are:")[2].split())) == (code, STEPS)
+    assert not (tmp_path / "calls").exists()
 
 
 def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
