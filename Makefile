@@ -49,6 +49,10 @@ ARGS ?=
 TESTS = not system and not scenario and not slow and not long
 OTHER_TESTS = not long and not ($(TESTS))
 
+# Of `make test-changed`: the branch or commit to compare with, and which tests of the chosen files run.
+SINCE ?= main
+CHANGED_TESTS ?= not long
+
 # Which tests `make test-system` runs.
 SYSTEM_TESTS ?= system
 
@@ -70,7 +74,7 @@ SPHINX := PYTHONPATH=$(DOCS_PACKAGES) $(PY) -m sphinx -q -E -W --keep-going
 COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo fast pure test test-processes test-virtual test-rest test-slow test-tools test-system \
+.PHONY: help setup demo fast pure test test-changed test-processes test-virtual test-rest test-slow test-tools test-system \
 	pins new-python test-new-python test-unpinned \
 	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants chaos compare figures format clean
 
@@ -98,6 +102,9 @@ pure: ## Remove what `make fast` has compiled
 
 test: setup ## Run the tests (all but the slow ones, and those that need a Debian package or the network)
 	$(PY) -m pytest -m "$(TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+
+test-changed: lint ## Lint, and run the tests that your change touches, slow ones included; ARGS=--list only names them
+	@$(PY) -m tests.changed --since "$(SINCE)" --marks "$(CHANGED_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 test-processes: setup ## Of the tests that `make test` leaves out, run those with real processes: two files at a time
 	$(PY) -m pytest -m "process and $(OTHER_TESTS)" -n 2 --dist loadfile $(ARGS)
