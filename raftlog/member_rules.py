@@ -46,18 +46,6 @@ NOT_NOW = ReplacementRefused("the leader or the membership has just changed: try
 NEEDS_NEWER = "the group admits each disk of this learner separately: use a newer program"
 
 
-def needed_incarnation(state: CoreState, peer: PeerId) -> int | None:
-    """The lowest incarnation from which this peer takes messages of `peer`. None if it takes none."""
-    agreed = state.committed_membership
-    known = agreed.incarnation_of(peer)
-    if agreed.has_removed(peer):
-        return None
-    added = state.membership.addition_of(peer)
-    if known is None and not (added and added.disk):  # a disk is admitted only after its learner is committed
-        return 0
-    return state.membership.incarnation_of(peer) or known
-
-
 def is_stranger(state: CoreState, first: Membership, peer: PeerId, incarnation: int) -> bool:
     """The peer belongs to another group of this name. `first` counts until this peer has a log."""
     agreed = state.committed_membership if state.committed_membership.voters else first

@@ -19,7 +19,9 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.raftlog.codec import CodecError, read_head
+from shardkv.raftlog.incarnations import Sender
 from shardkv.raftlog.messages import Envelope
+from shardkv.raftlog.messages import Request as PeerRequest
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.admission import Admission
@@ -95,6 +97,10 @@ class _Pass:
             self.spent_s, self._next = 0.0, None
 
 
+def _sender(hello: Hello) -> Sender:
+    return Sender(hello.sender, hello.incarnation)
+
+
 class TcpServer:
     """The TCP port of one peer.
 
@@ -102,8 +108,8 @@ class TcpServer:
     requests go to `about_peer`, which answers only questions about the peer itself. An exception from one of these
     functions ends `serve`, and with it the peer.
 
-    `access` has the tokens that callers must prove. Without it, everybody may do everything. `incarnation_of(peer)`
-    is the incarnation that a peer of the group must have, or None if there is no such peer. A server without
+    `access` has the tokens that callers must prove. Without it, everybody may do everything. `refusal(sender, request)`
+    says why the requests or the replies of a peer are not taken (`shardkv.raftlog.incarnations`). A server without
     `envelopes` refuses all peers. With a `certificate`, callers can use TLS. `encrypt` says who must: everybody
     (True), callers on other machines (None), or nobody (False). Peers must offer `level()`, the level of the group.
     """
@@ -115,7 +121,7 @@ class TcpServer:
         me: int,
         requests: RequestSink,
         envelopes: EnvelopeSink | None = None,
-        incarnation_of: Callable[[int], int | None] = lambda peer: None,
+        refusal: Callable[[Sender, bool], str] = lambda sender, request: "this server knows no members",
         on_trouble: Callable[[str], None] = lambda text: None,
         limits: ServerLimits | None = None,
         about_peer: RequestSink | None = None,
@@ -134,7 +140,7 @@ class TcpServer:
         self.is_stranger: Callable[[int, int], bool] = lambda peer, incarnation: False
         """Whether this peer belongs to another group of the same name."""
         self.members: Callable[[], object] = object
-        """While this returns equal values, the answers of `incarnation_of`, `is_stranger` and `level` stay the same."""
+        """While this returns equal values, the answers of `refusal`, `is_stranger` and `level` stay the same."""
         self.on_bug: Callable[[Exception], str] | None = None
         """Gets a bug in decoding requests, and returns why the connection is closed. Without it, `serve` raises."""
         self.clients = 0
@@ -148,7 +154,7 @@ class TcpServer:
         self._access = access
         self._certificate = certificate
         self._envelopes = envelopes
-        self._incarnation_of = incarnation_of
+        self._refusal = refusal
         self._troubles = Troubles(on_trouble)
         self._limits = limits or ServerLimits()
         self._handshake = Handshake(
@@ -372,12 +378,8 @@ class TcpServer:
     def _reason_against_member(self, hello: Hello) -> str:
         if self._envelopes is None:
             return "this server takes no peers: it has no disk yet, or no log"
-        wanted = self._incarnation_of(hello.sender)
-        if wanted is None:
-            return f"peer {hello.sender} is no member of group {self._gid}"
-        # A later incarnation is allowed: this peer may not know it yet (`shardkv.raftlog.membership`).
-        if hello.incarnation < wanted:
-            return f"peer {hello.sender} has incarnation {hello.incarnation}; the membership says {wanted}"
+        if reason := self._refusal(_sender(hello), True):
+            return reason
         if self.is_stranger(hello.sender, hello.incarnation):
             return f"peer {hello.sender} with incarnation {hello.incarnation} is no member of this group {self._gid}"
         if hello.level < LEVEL and hello.level < (level := self._level()):
@@ -389,6 +391,7 @@ class TcpServer:
     async def _from_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
         assert self._envelopes is not None
         checked: object = None
+        takes_replies = False
         arrivals, alive_at, in_a_frame = Arrivals(), -math.inf, False
         while data := await receive(stream, deframer.missing if in_a_frame else 0):
             try:
@@ -399,6 +402,9 @@ class TcpServer:
                 checked = members
                 if reason := self._reason_against_member(hello):
                     raise FrameError(reason)
+                takes_replies = not self._refusal(_sender(hello), False)
+            if not takes_replies:
+                batch = [envelope for envelope in batch if isinstance(envelope.message, PeerRequest)]
             if batch:
                 self._give(self._envelopes, batch)
             now, in_a_frame = trio.current_time(), deframer.in_a_frame

@@ -162,7 +162,7 @@ class _Host:
             settings.peer,
             replica.at_once(Gate(self._server.on_requests, methods)),
             replica.envelopes,
-            replica.incarnation_of,
+            replica.refusal,
             replica.trouble,
             about_peer=replica.at_once(Gate(without_group.on_requests, METHODS)),
             access=self._access,

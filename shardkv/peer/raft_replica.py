@@ -30,11 +30,12 @@ from shardkv.peer.replica import ConfigOf, Event, Replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
 from shardkv.protocol import Method
+from shardkv.raftlog import incarnations
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.integrity import ACCEPT_LOSS, Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
-from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
+from shardkv.raftlog.member_rules import is_stranger
 from shardkv.raftlog.membership import (
     ANSWER_S,
     DiskWasLost,
@@ -269,11 +270,10 @@ class RaftReplica(Replica):
         """See `Node.at_once`."""
         return self.node.at_once(sink, alone=True)
 
-    def incarnation_of(self, peer: int) -> int | None:
-        """The lowest incarnation that a peer of the group may have, None if it was removed. If this peer has no log yet,
-        its settings say it."""
-        state = self.node.core.state
-        return needed_incarnation(state, peer) if state.membership.voters else self.settings.lowest_incarnation(peer)
+    def refusal(self, sender: incarnations.Sender, request: bool) -> str:
+        """See `Replica`."""
+        state, first = self.node.core.state, self.settings.lowest_incarnation(sender.id)
+        return incarnations.refusal(state.committed_membership, state.membership, sender, request=request, first=first)
 
     def members(self) -> GroupMembers:
         """See `Replica`."""

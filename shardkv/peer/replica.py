@@ -31,6 +31,7 @@ from shardkv.peer.members import GroupMembers
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog import features
+from shardkv.raftlog.incarnations import Sender
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import ReplicatedStateMachine
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
@@ -165,9 +166,9 @@ class Replica(ABC):
         """`sink`, made to start the work on its requests without a delay."""
         return sink
 
-    def incarnation_of(self, peer: int) -> int | None:
-        """The incarnation of a peer of the group."""
-        return None
+    def refusal(self, sender: Sender, request: bool) -> str:
+        """Return why the requests or the replies of another peer are not taken; "" if they are."""
+        return "this server has no peers"
 
     def members(self) -> GroupMembers | None:
         """The members of its group."""

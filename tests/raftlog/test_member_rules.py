@@ -9,7 +9,7 @@ from shardkv.raftlog.member_rules import NEEDS_NEWER, NOT_NOW
 from shardkv.raftlog.state import ReadDone
 from shardkv.raftlog.types import GIVEN_UP, LEVEL, MAX_VOTERS, NEAR, NEEDS_UPGRADE, Addition, LogId, Member, Membership
 from tests.raftlog.core_disk import membership_of
-from tests.raftlog.lone_core import Lone
+from tests.raftlog.lone_core import Lone, needed_incarnation
 
 NEW, ASKED = Member(3, 103), Addition(3, "there")
 
@@ -156,7 +156,7 @@ def test_a_disk_that_was_given_up_and_comes_back_is_shut_out_instead_of_promoted
 
 def test_messages_are_taken_from_the_newest_incarnation_and_from_none_whose_removal_is_committed():
     def needed():
-        return [member_rules.needed_incarnation(lone.state, peer) for peer in (2, 3)]
+        return [needed_incarnation(lone.state, peer) for peer in (2, 3)]
 
     lone = Lone().leading()
     add(lone, NEW, ASKED, commit=False)

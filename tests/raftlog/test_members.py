@@ -12,12 +12,13 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, pack_membership, unpack_membership
 from shardkv.raftlog.member_changes import add_member, remove_member
-from shardkv.raftlog.member_rules import add_learner, is_stranger, needed_incarnation
+from shardkv.raftlog.member_rules import add_learner, is_stranger
 from shardkv.raftlog.storage import EMPTY
 from shardkv.raftlog.types import NEAR, Addition, LogId, Member, Membership
 from shardkv.tools.sim.checks import check_peers
 from shardkv.tools.sim.group import start_group
 from shardkv.tools.sim.world import simulate
+from tests.raftlog.lone_core import needed_incarnation
 
 
 async def started(world, peers=3, level=features.MEMBER_CHANGES):

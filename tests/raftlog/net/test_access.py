@@ -99,7 +99,7 @@ class Door:
         self.troubles: list[str] = []
         access = Access({PEER.verifier: Role.PEER, USER.verifier: Role.WRITE})
         self.server = TcpServer(
-            CLUSTER, 1, 0, self.answer, lambda envelopes: None, lambda peer: 1, self.troubles.append, access=access
+            CLUSTER, 1, 0, self.answer, lambda envelopes: None, lambda *_: "", self.troubles.append, access=access
         )
 
     def answer(self, requests: list[Request]) -> None:  # type: ignore[override]

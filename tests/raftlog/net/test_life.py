@@ -44,7 +44,7 @@ BEAT = Heartbeat(1, 0)
 @pytest.fixture
 def server(world: World) -> TcpServer:
     """It answers no request."""
-    made = TcpServer(CLUSTER, GID, 1, Requests(None), Inbox(), lambda peer: 0, access=ACCESS)
+    made = TcpServer(CLUSTER, GID, 1, Requests(None), Inbox(), lambda *_: "", access=ACCESS)
     world.host("server", partial(made.serve, ("0.0.0.0", 7000)))
     return made
 

@@ -41,7 +41,7 @@ async def serve():
         for request in requests:
             request.reply("here")
 
-    await TcpServer(CLUSTER, GID, 1, answer, Inbox(), lambda peer: 0, about_peer=answer, access=ACCESS).serve(
+    await TcpServer(CLUSTER, GID, 1, answer, Inbox(), lambda *_: "", about_peer=answer, access=ACCESS).serve(
         ("0.0.0.0", 7000)
     )
 

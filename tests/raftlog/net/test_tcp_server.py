@@ -44,7 +44,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Stream
-from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld
+from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld, refusal_by
 from tests.support.waiting import eventually
 
 PEER = Hello(Kind.PEER, CLUSTER, GID, sender=1, incarnation=INCARNATION, to=0)
@@ -113,7 +113,7 @@ async def told(world: TcpWorld, text: str) -> None:
         (replace(PEER, cluster=b""), "this is cluster"),
         (replace(PEER, gid=GID + 1), "this is a server of group 3, not of group 4"),
         (replace(PEER, to=2), "this is peer 0 of group 3, not peer 2"),
-        (replace(PEER, sender=7), "peer 7 is no member of group 3"),
+        (replace(PEER, sender=7), "peer 7 is no member of this group"),
         (replace(PEER, incarnation=INCARNATION - 1), "peer 1 has incarnation 76; the membership says 77"),
         (replace(CLIENT, cluster=b"another-cluster-"), "this is cluster"),
         (replace(CLIENT, gid=GID + 1), "this is a server of group 3, not of group 4"),
@@ -158,7 +158,7 @@ async def test_a_peer_that_lost_its_place_in_the_membership_is_cut_off() -> None
 async def test_a_peer_is_checked_again_only_when_the_members_have_changed() -> None:
     members, asked, inbox = {1: INCARNATION}, [], Inbox()
     server = TcpServer(
-        CLUSTER, GID, PEER.to, Requests(), inbox, lambda peer: (asked.append(peer), members.get(peer))[1]
+        CLUSTER, GID, PEER.to, Requests(), inbox, lambda *given: (asked.append(given), refusal_by(members, *given))[1]
     )
     server.members = lambda: dict(members)
     beat = b"".join(encode_batch([encode_message_bytes(Heartbeat(2, 1, 1))]))
@@ -170,7 +170,7 @@ async def test_a_peer_is_checked_again_only_when_the_members_have_changed() -> N
                     await stream.send_all(beat)
                     while len(inbox.envelopes) < count:
                         await trio.lowlevel.checkpoint()
-                assert len(asked) == 2, "at the handshake, and for the first message"
+                assert len(asked) == 3, "at the handshake, and for requests and replies at the first message"
                 members.clear()
                 await stream.send_all(beat)
                 await ended(stream)

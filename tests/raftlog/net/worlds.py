@@ -19,6 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
+from shardkv.raftlog.incarnations import Sender, refusal
 from shardkv.raftlog.messages import Envelope, Message
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import Address
@@ -27,6 +28,7 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Certificate
+from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cluster.files.settings import certificate_files
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.simnet.base.virtual_time import run_virtual
@@ -175,7 +177,7 @@ class TcpWorld:
             peer,
             requests or Requests(),
             envelopes or Inbox(),
-            self.incarnations.get,
+            lambda sender, request: refusal_by(self.incarnations, sender, request),
             self.troubles.append,
             self.limits,
             access=None if self.token is None else Access({SECRET.verifier: Role.PEER}),
@@ -285,3 +287,9 @@ def play(kind: str, body: Callable[[World], Awaitable[None]]) -> None:
         play_tcp(body, tls=kind == "tls")
     else:
         play_sim(body)
+
+
+def refusal_by(incarnations: dict[int, int], sender: Sender, request: bool) -> str:
+    """Judge a sender as a peer does whose committed members have these incarnations, and which has removed all others."""
+    members = Membership(tuple(Member(*one) for one in sorted(incarnations.items())), next_id=99)
+    return refusal(members, members, sender, request=request)
