@@ -1,0 +1,112 @@
+"""Search all sequences of steps of a small group of real Raft cores, within bounds.
+
+Exits with 0 if the bounds are exhausted without a finding, with 1 after a finding, and with 3 if a limit on time or memory
+stops the search first. docs/internals/raft-search.md explains the steps and the checks.
+"""
+
+# ruff: noqa: T201
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import resource
+import sys
+import time
+
+from tests.mutants.catalogue import MUTANTS
+from tests.mutants.planting import plant
+
+BUDGETS = ("elections", "changes", "writes", "faults", "snapshots", "reads", "handovers")
+KINDS = ("add", "admit", "remove", "replace", "upgrade", "cut", "late", "restart", "slow", "damage")
+PROGRESS_S = 10
+
+
+def parsed(arguments):
+    parser = argparse.ArgumentParser("python -m tests.explore", description=__doc__, allow_abbrev=False)
+    add = parser.add_argument
+    for name in BUDGETS:
+        add(f"-{'o' if name == 'handovers' else name[0]}", f"--{name}", type=count, default=0, help="at most so many")
+    add("--only", nargs="+", choices=KINDS, default=KINDS, help="the kinds of changes and faults (default: all)")
+    add("--voters", type=int, choices=range(1, 6), default=3)
+    add("--learner", choices=("new", "old"), help="begin with one; an old one got its disk before disks were recorded")
+    add("--level", type=count, help="the group's level at first (default: the highest)")
+    add("--single-entries", action="store_true", help="each append has one entry")
+    add("--safety-only", action="store_true", help="do not check availability")
+    add(
+        "--demand",
+        nargs="+",
+        choices=("undecided", "damaged"),
+        default=(),
+        help="also demand availability at these limits",
+    )
+    add("--mutant", choices=MUTANTS, metavar="NAME", help="plant a bug of tests/mutants first")
+    add(
+        "--keep-going",
+        action="store_true",
+        help="show the shortest sequence for each kind of finding, not only the first",
+    )
+    add("--seconds", type=count, help="stop after so much CPU time")
+    add("--memory-mb", type=count, default=3000, help="stop when the process has so much memory (default: %(default)s)")
+    return parser.parse_args(arguments)
+
+
+def count(text):
+    if int(text) < 0:
+        raise ValueError(text)
+    return int(text)
+
+
+def begin(args):
+    """Return the first state and its search. The core is imported only now, after a bug may have been planted in it."""
+    from shardkv.raftlog.features import RECORDED_REQUESTS
+    from shardkv.raftlog.types import LEVEL
+    from tests.explore.peer import config_with
+    from tests.explore.search import Search, first_state
+    from tests.explore.steps import Budget
+
+    level, new = args.level or LEVEL, args.voters
+    prelude = [("add", new, 0), ("add", new, new)] if args.learner == "new" else []
+    if args.learner == "old":
+        level, prelude = RECORDED_REQUESTS - 1, [("add", new, new), ("raise_level", level), ("add", new, 0)]
+    first = first_state(args.voters, level, config_with(args.single_entries), prelude)
+    budget = Budget(**{name: getattr(args, name) for name in BUDGETS})
+    return first, Search(first, budget, frozenset(args.only), None if args.safety_only else frozenset(args.demand))
+
+
+def memory_mb():
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> (20 if sys.platform == "darwin" else 10)
+
+
+def main(arguments):
+    args = parsed(arguments)
+    if args.mutant:
+        plant(MUTANTS[args.mutant])
+    from tests.explore.search import described
+
+    gc.disable()  # nearly all objects stay until the end, and looking through them would take most of the time
+    (first, search), found, end, told = begin(args), set(), "", 0.0
+
+    def figures():
+        return f"{len(search.seen):,} states, depth {search.depth}, {time.process_time():.0f} CPU seconds, {memory_mb()} MB"
+
+    while search.waiting and not end:
+        for _ in range(min(len(search.waiting), 50)):
+            for violation, sequence in search.visit_next():
+                if violation.kind not in found and not end:
+                    found.add(violation.kind)
+                    print(*described(first, violation, sequence), sep="\n", flush=True)
+                    end = "" if args.keep_going else "stopped at the first finding"
+        if search.waiting and not end and memory_mb() > args.memory_mb:
+            end = "NOT exhausted, stopped by --memory-mb"
+        elif search.waiting and not end and args.seconds is not None and time.process_time() > args.seconds:
+            end = "NOT exhausted, stopped by --seconds"
+        elif time.process_time() > told + PROGRESS_S:
+            told = time.process_time()
+            print(f"  {figures()}, {len(search.waiting):,} states wait", file=sys.stderr, flush=True)
+    print(f"{end or 'exhausted'}: {figures()}", flush=True)
+    return 1 if found else 3 if end else 0
+
+
+if __name__ == "__main__":
+    os._exit(main(sys.argv[1:]))  # freeing all states one by one would take seconds

@@ -1,0 +1,73 @@
+"""A peer's disk as an immutable value. The real functions of `storage` write it, and the real `recover` reads it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cache
+
+from shardkv.raftlog import recovery, storage
+from shardkv.raftlog.codec import dumps
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.stamp import Stamp, write_stamp
+
+TABLES = {"log": storage.LOG_TABLES, "state": ("meta",)}
+
+
+@dataclass(frozen=True, eq=False)
+class Disk:
+    """The rows (database, table, key, payload) of log/ and state/. Equal disks are one object."""
+
+    rows: tuple
+
+    def _open(self):
+        engines = {name: MemoryEngine(MemoryDisk(tables)) for name, tables in TABLES.items()}
+        for name, engine in engines.items():
+            with engine.write() as txn:
+                for database, *row in self.rows:
+                    if database == name:
+                        txn.put(*row)
+        return engines
+
+    @cache  # noqa: B019  (disks live as long as the process)
+    def after(self, database, write, *args):
+        """Return the disk after one transaction, in which `write(txn, *args)` is called."""
+        engines = self._open()
+        with engines[database].write() as txn:
+            write(txn, *args)
+        return _disk_in(engines)
+
+    @cache  # noqa: B019
+    def started(self, alone, damaged):
+        """Return the disk after a start, and what the core begins with. `damaged` is the index of an entry that cannot be
+        read, or 0. All starts get the same number, since otherwise no restart would lead to a known state."""
+        engines = self._open()
+        if damaged:
+            engines["log"].disk.corrupt("entries", storage.index_key(damaged))
+        initial = recovery.recover(engines["log"], engines["state"], 0, alone=alone)
+        with engines["log"].write() as txn:
+            txn.put("meta", b"boot", dumps(0))
+            txn.delete_range("journal", storage.index_key(1), None)
+        return _disk_in(engines), replace(initial, boot=2)
+
+    @cache  # noqa: B019
+    def batch(self, first):
+        """Return the position before the stored entries from `first` on, and those entries."""
+        with self._open()["log"].read() as txn:
+            return storage.read_batch(txn, first, 1 << 10, 1 << 20)
+
+
+_disk_with = cache(Disk)
+
+
+def _disk_in(engines):
+    rows = []
+    for name, engine in engines.items():
+        with engine.read() as txn:
+            rows += [(name, table, key, bytes(payload)) for table in TABLES[name] for key, payload in txn.scan(table)]
+    return _disk_with(tuple(rows))
+
+
+def new_disk(me, incarnation, fill, *args):
+    """Return the disk of a new peer, whose log/ is written by `fill(txn, *args)`."""
+    disk = _disk_with(()).after("state", storage.fill_state).after("log", fill, *args)
+    return disk.after("log", write_stamp, Stamp("log", bytes(16), 1, me, incarnation))
