@@ -72,7 +72,7 @@ def talk(one, two, *given):
         side, message = queue.popleft()
         if done := pair[side].do("receive", pair[1 - side].sender, message):
             pair[side], made, is_heard = done.peer, made or done.made, is_heard or side == 0
-            queue.extend((1 - side, message) for to, message in done.sent if to == sender.me)
+            queue.extend((1 - side, message) for to, message in done.sent if to == pair[1 - side].me)
     x, y = pair[0].after("fail", "two peers never get quiet") if queue else pair[0].rested(), pair[1].rested()
     goes_on = given == ("heartbeat",) and x.leads and (x, y) != (one, two)
     later = talk(x, y, *given) if goes_on else [Moment(x, y, None, None, False)]
