@@ -21,7 +21,7 @@ from shardkv.tools.simnet.base.current import HostCrashed, NotSimulated, for_rea
 from shardkv.tools.simnet.base.module_state import ModuleState
 from shardkv.tools.simnet.base.own_code import is_tool
 from shardkv.tools.simnet.files.host_files import HostFiles, answers_for
-from shardkv.tools.simnet.files.looks import Looks
+from shardkv.tools.simnet.files.looks import Looks, Snapshot
 from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.sweeps.play import Play
 from shardkv.tools.simnet.sweeps.sweep import Ending, Sweep, is_timeout
@@ -40,6 +40,10 @@ MOST_WORK = 5000
 NOT_STRICT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
 FROM_MEMORY = (
     "Let it read from the disk each time, with relative paths, and not from a cache or an object made earlier."
+)
+LATER_TIMES = (
+    "check_crashes: all files were given a later modification time first, because the check may have a cache that "
+    "compares times. If the check tests the times themselves, pass `folder=`."
 )
 
 _kept: dict[tuple[str, str], str] = {}
@@ -130,13 +134,16 @@ class _Test:
         return sweep
 
     def _reads_newer_files(self) -> bool:
+        """Whether the check seems to have a cache that compares times."""
+        if self.first_looks.loaders and not self.first_looks.suspects:
+            return False
         probe = replace(self, touches=True)
         try:
             probe.run(Play(()))
         except BaseException as error:  # tidy: a check of the times themselves fails here
             if not is_failure(error):
                 raise
-            if all(isinstance(result, bool | None) for result in self.first_looks.loaders.values()):
+            if all(isinstance(result, bool | None) for result in self.first_looks.suspect_results().values()):
                 return False
         return len(probe.first_looks.opened) > len(self.first_looks.opened)
 
@@ -182,6 +189,7 @@ class _Test:
         play.paused = play.owns_last_cut = True
         modules = host._system.doubts.modules
         modules.is_on = not self.is_large
+        before = None if play.cuts else Snapshot(self.check)
         if self.setup is not None:
             await host.run(_call, self.setup)
             host._files.disk.sync_all()
@@ -201,9 +209,9 @@ class _Test:
         modules.is_on = False  # no crash follows the check
         if self.touches:
             _touch(host.folder)
-        await self._check(host, play)
+        await self._check(host, play, before)
 
-    async def _check(self, host: Host, play: Play) -> None:
+    async def _check(self, host: Host, play: Play, before: Snapshot | None) -> None:
         __tracebackhide__ = True
         arguments = [self.returned] * takes_returned(self.check)
         result, looks = None, Looks()
@@ -212,13 +220,15 @@ class _Test:
             self.first_looks = looks
         self._clear_caches()
         try:
-            with nullcontext() if play.cuts else looks.noting_loaders():
+            with nullcontext() if before is None else looks.noting_loaders(before, Snapshot(self.check)):
                 result = await host.run(_call, self.check, *arguments)
             if result is False:
                 raise AssertionError("the check returned False")
         except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
             if not is_failure(error):
                 raise
+            if self.touches:
+                error.add_note(LATER_TIMES)
             if not play.cuts:
                 error.add_note("check_crashes: the check fails although the function returned and no write was lost.")
                 raise

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import runpy
 import sqlite3
+import sys
 import tempfile
 from contextlib import closing
 from functools import partial
+from importlib.machinery import SourceFileLoader
 from itertools import count
 from pathlib import Path
+from types import ModuleType
 
 import lmdb
 import pytest
@@ -60,7 +64,7 @@ def through(cache, write):
 def test_a_cache_that_compares_times_reads_the_disk() -> None:
     with pytest.raises(AssertionError, match="fails after a power cut"):
         through(ByTime(), NOTE.write_text)
-    with pytest.raises(AssertionError, match="no write was lost"):
+    with pytest.raises(AssertionError, match=r"(?s)a later modification time.*no write was lost"):
         through(ByTime(), lambda text: NOTE.write_text("garbage"))
     assert through(ByTime(), put).endswith("all 11 disk states")
 
@@ -88,6 +92,112 @@ def test_a_check_that_could_read_but_need_not_passes_with_a_gap(name, value) -> 
 
     summary = sweep_of(os.sync, setup=lambda: put("old") or os.utime(NOTE, (7, 7)), check=check)
     assert "program, 2 disk states; the check opened no file; not tried: the files' contents" in summary
+
+
+def in_a_closure():
+    text = None
+
+    def save():
+        nonlocal text
+        NOTE.write_text(text := "new")
+
+    def load():
+        return NOTE.exists() and (text or NOTE.read_text())
+
+    return save, load
+
+
+def as_an_argument():
+    def load(cached):
+        return NOTE.exists() and (cached or NOTE.read_text())
+
+    texts = []
+    return lambda: texts.append(str(os.getuid())) or NOTE.write_text(texts[-1]), lambda: load(texts and texts[-1])
+
+
+def in_a_stream():
+    def save():
+        stream.seek(0)
+        stream.write("new")
+        NOTE.write_text("new")
+
+    def load():
+        stream.seek(0)
+        return NOTE.exists() and stream.read()
+
+    stream = io.StringIO()
+    return save, load
+
+
+def library(source):
+    (file := Path(tempfile.gettempdir(), "site-packages/library.py")).parent.mkdir()
+    file.write_text(source)
+    module = sys.modules["library"]
+    module.__file__, module.NOTE = str(file), NOTE
+    SourceFileLoader("library", str(file)).exec_module(module)
+    return vars(module)
+
+
+def in_an_object_of_a_library():
+    cache = library("""class Cache:
+    def save(self): self.text = "new"; NOTE.write_text("new")
+    def load(self): return NOTE.exists() and (self.text or NOTE.read_text())
+""")["Cache"]()
+    return lambda: cache.save(), lambda: cache.load()
+
+
+def in_a_module_of_a_library():
+    found = library("""texts = {}
+def save(): texts[0] = "new"; NOTE.write_text("new")
+def load(): return NOTE.exists() and (texts[0] or NOTE.read_text())
+""")
+    return lambda: found["save"](), lambda: found["load"]()
+
+
+@pytest.mark.parametrize(
+    "make", [in_a_closure, as_an_argument, in_a_stream, in_an_object_of_a_library, in_a_module_of_a_library]
+)
+def test_a_cache_is_refused_wherever_the_action_has_put_its_contents(make, monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "library", ModuleType("library"))
+    save, load = make()
+    with pytest.raises(NotSimulated, match=r"\(load\) answers from a cache"):
+        check_crashes(save, check=lambda: load() is not None)
+
+
+def test_the_expected_contents_may_come_from_an_object_that_the_action_only_reads() -> None:
+    upload, acknowledged = io.StringIO("new"), []
+
+    def body():
+        upload.seek(0)
+        return upload.read()
+
+    def check():
+        assert not acknowledged or NOTE.stat().st_size == len(body())
+
+    summary = check_crashes(lambda: put(body()) or acknowledged.append("note"), setup=acknowledged.clear, check=check)
+    assert "not tried: the files' contents, for which" in summary
+
+
+@pytest.mark.parametrize("strict", [True, False])
+def test_a_check_may_decide_by_the_time_and_read_only_if_it_differs(strict) -> None:
+    acknowledged = []
+
+    def mirror():
+        Path("new").write_text("new")
+        os.utime("new", (7, 7))
+        os.sync()
+        Path("new").replace(NOTE)
+        os.sync()
+        acknowledged.append("note")
+
+    def state():
+        return "current" if NOTE.stat().st_mtime == 7 else NOTE.read_text()
+
+    def check():
+        assert state() in (["current"] if acknowledged else ["current", "old"])
+
+    summary = check_crashes(mirror, setup=lambda: acknowledged.clear() or put("old"), check=check, strict=strict)
+    assert "disk states" in summary
 
 
 def test_the_expected_contents_may_come_from_another_folder(tmp_path) -> None:

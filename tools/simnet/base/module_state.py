@@ -13,7 +13,7 @@ import os
 import sys
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import _lru_cache_wrapper, cache, partial
 from io import BytesIO, StringIO
@@ -140,10 +140,10 @@ class ModuleState:
 
     # --- the search ------------------------------------------------------------------------------------------------------
 
-    def watch(self, program: partial[Any]) -> None:
-        """This program is about to start."""
+    def watch(self, program: partial[Any]) -> Collection[Any]:
+        """This program is about to start. Returns the objects that the search has passed."""
         if not self.is_on:
-            return
+            return ()
         self._searches += 1
         handlers = [each for each in (*program.args, *program.keywords.values()) if callable(each)]
         for each in handlers or [program.func]:  # a function that is given others is a library's `serve`
@@ -165,6 +165,7 @@ class ModuleState:
             spaces[owner] = self._spaces[owner], set(self._spaces[owner])
         self.work += len(held)
         self._shared = {}
+        return held.values()
 
     def _inside(self, thing: Any) -> Iterable[Any]:
         kind = type(thing)

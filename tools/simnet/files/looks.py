@@ -6,14 +6,17 @@ import dis
 import json
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from types import CodeType, FrameType
+from types import CodeType, FrameType, FunctionType
+from typing import Any
 
 from shardkv.tools.simnet.base.current import for_real
-from shardkv.tools.simnet.base.own_code import Line, is_tool
+from shardkv.tools.simnet.base.module_state import ATOMS, MOST_COMPARED, ModuleState
+from shardkv.tools.simnet.base.own_code import TOOLS, Line, is_installed, is_tool
 
 READS = frozenset({"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"})
 STORES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
@@ -23,6 +26,52 @@ def can_cache(*codes: CodeType) -> bool:
     """Whether this code can read a file and store something. A check of existence cannot."""
     reads = any(READS.intersection(code.co_names) for code in codes)
     return reads and any(step.opname in STORES for code in codes for step in dis.get_instructions(code))
+
+
+class Snapshot(ModuleState):
+    """The objects that a check can reach at one moment. It keeps only their hashes, so that their files still close."""
+
+    def __init__(self, check: Callable[..., object]) -> None:
+        super().__init__()
+        self._unchanged: set[int] = set()
+        """The objects that `has_changed` need not walk again."""
+        with for_real():
+            found = ModuleState().watch(partial(check))
+            self._functions = [thing for thing in found if type(thing) is FunctionType]
+            self._hashes = dict(self._walk(found))
+
+    def _is_own(self, module: Any) -> bool:
+        """A library's objects count too, because a cache is often one of them."""
+        package = str(module).partition(".")[0]
+        return package not in sys.stdlib_module_names and package not in TOOLS
+
+    def _walk(self, roots: Iterable[Any]) -> Iterator[tuple[int, int]]:
+        """Yield the id of each object that these reach, with a hash of what it holds directly."""
+        waiting = list(roots)
+        seen: dict[int, Any] = {}
+        while waiting and len(seen) < MOST_COMPARED:
+            if id(thing := waiting.pop()) not in seen and id(thing) not in self._unchanged:
+                seen[id(thing)] = thing
+                mark, inside = self._parts(thing)
+                parts = list(inside)
+                waiting += [part for part in parts if type(part) not in ATOMS]
+                yield id(thing), hash((mark, *(part if type(part) in ATOMS else id(part) for part in parts)))
+                yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
+
+    def has_changed(self, before: Snapshot, frame: FrameType, result: object) -> bool:
+        """Whether a returning function uses an object that was created or changed between the two snapshots."""
+        code = frame.f_code
+        named = [frame.f_globals.get(name) for name in code.co_names]
+        if is_installed(code.co_filename) and any(isinstance(thing, dict) for thing in named):
+            return True  # the variables of a library's modules are in no snapshot
+        closures = [function for function in self._functions if function.__code__ is code]
+        with for_real():
+            roots = [thing for thing in (*frame.f_locals.values(), *named, *closures) if type(thing) not in ATOMS]
+            used = [key for key, _ in self._walk([*roots, result]) if key in self._hashes]
+        if any(self._hashes[key] != before._hashes.get(key) for key in used):
+            return True
+        self._unchanged.update(used)
+        return False
 
 
 @dataclass
@@ -36,6 +85,8 @@ class Looks:
     opens_elsewhere: bool = False
     loaders: dict[Line, object] = field(default_factory=dict)
     """The functions that can read a file, but returned before any was opened, with their results."""
+    suspects: set[Line] = field(default_factory=set)
+    """The loaders that use an object which `setup` or the action has changed. Only these can answer for the action."""
 
     def add(self, path: str, *, opens: bool, has_contents: bool) -> None:
         """The check looks at this path."""
@@ -48,8 +99,8 @@ class Looks:
         return self.asked - self.opened
 
     @contextmanager
-    def noting_loaders(self) -> Iterator[None]:
-        """Fill `loaders`, unless a profiler is at work."""
+    def noting_loaders(self, before: Snapshot, now: Snapshot) -> Iterator[None]:
+        """Fill `loaders` and `suspects`, unless a profiler is at work. `before` is from before `setup`."""
 
         def note(frame: FrameType, event: str, result: object) -> None:
             if self.opened or self.opens_elsewhere:
@@ -59,7 +110,10 @@ class Looks:
                 and READS.intersection(frame.f_code.co_names)
                 and not is_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename)
             ):
-                self.loaders[Line(frame.f_code, frame.f_lineno)] = result
+                line = Line(frame.f_code, frame.f_lineno)
+                if line not in self.suspects and now.has_changed(before, frame, result):
+                    self.suspects.add(line)
+                self.loaders[line] = result
 
         if sys.getprofile() is None:
             sys.setprofile(note)
@@ -69,9 +123,13 @@ class Looks:
             if sys.getprofile() is note:
                 sys.setprofile(None)
 
+    def suspect_results(self) -> dict[Line, object]:
+        """Return what each of the `suspects` has returned."""
+        return {line: result for line, result in self.loaders.items() if line in self.suspects}
+
     def cache(self, folder: Path) -> str:
-        """Names a loader that has returned the contents of a file which nobody opened."""
-        for line, result in self.loaders.items():
+        """Names a suspect that has returned the contents of a file which nobody opened."""
+        for line, result in self.suspect_results().items():
             for path in sorted(self.unread()) if isinstance(result, bytes | str | dict | list) and result else ():
                 with for_real(), suppress(OSError, ValueError):
                     data = (folder / path).read_bytes()
