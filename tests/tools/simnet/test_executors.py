@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from shardkv.testing import HostCrashed, NotSimulated
+from shardkv.testing import HostCrashed
 from tests.support.hosts import play
 from tests.support.inner_pytest import swept
 
@@ -82,13 +82,20 @@ def test_a_crash_strikes_between_the_jobs_that_a_shutdown_waits_for():
     assert swept(test).is_whole and found == {"", "a", "ab!"}
 
 
-def test_the_test_cannot_wait_for_the_jobs_of_a_host():
+@pytest.mark.parametrize("waits", [False, True])
+def test_jobs_go_on_after_the_tests_own_shutdown_and_the_report_says_so(waits):
     async def main(world):
+        host, done = world.host("a", backend="asyncio"), []
         with ThreadPoolExecutor(1) as pool:
-            await world.host("a", backend="asyncio").run(submit, pool, virtual_sleep, [1, 1])
+            await host.run(submit, pool, lambda job: virtual_sleep(1) or done.append(job), "abc")
+            if waits:
+                await host.run(pool.shutdown)
+        assert (len(done) == 3) == waits
+        await trio.sleep(5)
+        assert done == ["a", "b", "c"]
+        return world
 
-    with pytest.raises(NotSimulated, match=r"waiting for an executor of a .* host.run"):
-        play(main)
+    assert ("did not wait for the jobs in an executor of a" in "\n".join(play(main).report())) != waits
 
 
 def test_the_loop_shuts_down_its_generators_and_its_executor():

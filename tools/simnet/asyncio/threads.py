@@ -17,7 +17,7 @@ import trio
 from outcome import Error, Outcome, Value, acapture, capture
 
 from shardkv.tools.simnet.asyncio.internals import no_running_loop
-from shardkv.tools.simnet.base.current import host_or_none, refuse, this_host
+from shardkv.tools.simnet.base.current import host_or_none, this_host
 from shardkv.tools.simnet.base.system import System
 
 HANDOVER_S = (0.00005, 0.001)
@@ -65,12 +65,15 @@ class Pool:
             future.cancel()
 
     def join(self, host: System) -> None:
-        """The caller blocks, and nothing can run beside it. So it does the unfinished jobs, and then their time passes."""
+        """The caller blocks, and nothing can run beside it. So it does the unfinished jobs, and then their time passes.
+
+        The test itself does not wait, because it cannot block while another host runs. The jobs then go on.
+        """
         __tracebackhide__ = True
         jobs = [*self._taken.items(), *((job, future) for job, future in self._jobs if not future.cancelled())]
         if host_or_none() is not host:
             if any(job.result is None for job, _ in jobs):
-                raise refuse(f"waiting for an executor of {host.name}", "use `await host.run(executor.shutdown)`")
+                host.doubts.was_not_awaited = True
             return
         if any(job.is_running for job, _ in jobs):
             raise RuntimeError("cannot join current thread")

@@ -34,6 +34,8 @@ class Doubts:
     """Databases that do not sync each commit."""
     unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
     """The exceptions that asyncio only logs, by class and line: the time and text of the first, and their number."""
+    was_not_awaited: bool = False
+    """The test has shut down an executor in which this host still had jobs."""
 
     def note_unhandled(self, kind: str, error: BaseException, at_s: float) -> None:
         """A callback has failed, or a task that nobody awaits."""
@@ -75,6 +77,8 @@ class Doubts:
         for kind, (at_s, text, count) in sorted(self.unhandled.items(), key=lambda item: item[1]):
             when = f"{f'{count} times, first ' if count > 1 else ''}after {at_s:.4f} s"
             yield f"{host} had an unhandled {kind}, {when}{text and ': '}{text}"
+        if self.was_not_awaited:
+            yield f"the test did not wait for the jobs in an executor of {host}: use `await host.run(executor.shutdown)`"
         for did, files in (("read", self.read), ("written", self.written)):
             if files:
                 yield f"{host} has {did} real files outside of its folder: {_some(sorted(files))}"
