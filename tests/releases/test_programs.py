@@ -84,19 +84,22 @@ def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
 
 # --- the later releases ------------------------------------------------------------------------------------------------
 
-LATER = ("68f5d17", "d33f166", "5b3992d", "d585126")
-PROJECTS = ("bank", "client", "counter", "disk", "invoices")
+LATER = ("68f5d17", "d33f166", "5b3992d", "d585126", "023e727")
+PROJECTS = ("bank", "client", "controllers", "counter", "disk", "invoices")
 SCRIPTS = ("chaos.py", "count_exactly.py", "count_runs.py", "notes.py")
 """The files of these projects that their tests do not run."""
 
 
 def projects() -> list[tuple[str, str]]:
-    """Each version of each project, with the last release that has it. A new script makes no new version."""
+    """Each version of each project, with the last release that has it. A new script makes no new version.
+    The slow `controllers` is left out while the docs have the same version, which `test_both.py` runs."""
     versions = {
         str({file: text for file, text in example(release, name).items() if file not in SCRIPTS}): (release, name)
         for release in LATER
         for name in PROJECTS
     }
+    current = {file.name: file.read_text(encoding="utf-8") for file in ROOT.glob("docs/examples/controllers/*.py")}
+    versions.pop(str(current), None)
     return [(release, name) for release, name in versions.values() if example(release, name)]
 
 

@@ -23,7 +23,7 @@ from tests.tools.installed import install_release, made_once
 
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
-LEVELS = {"e46a157": 2, "1c59ec7": 3, "0df18e5": 4, "d33f166": 5, "5b3992d": 6, "d585126": 7}
+LEVELS = {"e46a157": 2, "1c59ec7": 3, "0df18e5": 4, "d33f166": 5, "5b3992d": 6, "d585126": 7, "023e727": 8}
 
 LOAD = """
 import select, sys, time, shardkv
@@ -232,7 +232,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["d585126"])
+@pytest.mark.parametrize("commit", ["d585126", "023e727"])
 def test_processes_of_two_versions_share_a_store(tmp_path, released):
     folder, counts, mine = tmp_path / "store", {}, []
     program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
@@ -270,8 +270,8 @@ def an_old_peer_is_kept_out(old, new):
 @pytest.mark.process
 @pytest.mark.parametrize("commit", ["d585126"])
 @pytest.mark.parametrize("upgraded", [False, True])
-def test_a_peer_add_of_the_last_release_is_finished(released, upgraded, tmp_path):
-    """Under an old leader, and in a group at today's level."""
+def test_a_peer_add_that_recorded_nothing_is_finished(released, upgraded, tmp_path):
+    """0.7.0 was the last release to record none. Under an old leader, and in a group at today's level."""
     folder = tmp_path / "cluster"
     old, new = Program(released, folder), Program(sys.executable, folder)
     first, at = new if upgraded else old, [f"127.0.0.1:{port}" for port in free_ports(4)]
