@@ -250,6 +250,7 @@ METHODS: Methods = {
     Method.PEER_FAILPOINTS: Row(Role.ADMIN, Way.PEER, list_of(typed(str, "a failpoint"))),
     Method.PEER_VIEW: Row(Role.ADMIN, Way.PEER, _view),
     Method.PEER_COMPACT: Row(Role.ADMIN, Way.PEER, each(number(0, MAX_INT - 1, "an index"), typed(bool, "`prepare`"))),
+    Method.PEER_FLUSH: Row(Role.ADMIN, Way.PEER, each()),
     Method.PEER_DISK_IDS: Row(Role.PEER, Way.PEER, ignored),
     Method.PEER_REPLACE: Row(Role.ADMIN, Way.MEMBERS, each(typed(int, "a peer"), typed(int, "an incarnation"))),
     Method.PEER_ADD: Row(Role.ADMIN, Way.MEMBERS, _addition),

@@ -83,6 +83,7 @@ class Method(IntEnum):
     BACKUP_OPEN = 80
     BACKUP_PAGE = 81
     PEER_COMPACT = 82
+    PEER_FLUSH = 83
 
 
 class Turn(IntEnum):

@@ -94,7 +94,8 @@ class RemoteStep(NamedTuple):
 FAILPOINTS: dict[str, Failpoint] = {}
 """All failpoints of the loaded modules, by name."""
 OBSERVERS: list[Callable[[Failpoint, object], None]] = []
-"""Called with the arguments of each `reach`. This is how a simulation, which has many peers in one process, crashes one."""
+"""Called with the arguments of each `reach`. This is how a simulation, which has many peers in one process, crashes one, and
+how a real peer of a test gets a slow or failing disk."""
 LAST_WORDS: list[Callable[[str], None]] = []
 """Called with the name of a failpoint just before it ends the process."""
 

@@ -12,11 +12,13 @@ Where a file system cannot allocate ahead, only its free space counts.
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 
-from shardkv.store.directory import DATA_FILE
+from shardkv.store.directory import DATA_FILE, OWNER_FILE, has_sharers
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import RESERVE_BYTES, disk_free
@@ -27,6 +29,15 @@ SCATTERED_BYTES = 24 << 20
 """The most that counts for pages which are copied because a few of their rows change. It is well below the space at which the
 alarm begins: a database that has filled its own disk must still be able to delete."""
 _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
+
+
+def release_reserve(path: Path) -> None:
+    """Give the reserve of the database in this directory back to the disk, unless a process has the database open for
+    writing. The next writer allocates it again."""
+    with suppress(OSError), (path / OWNER_FILE).open("rb") as owner:
+        fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)  # a new owner waits for this lock, so the file cannot grow
+        if not has_sharers(path):
+            os.truncate(path / DATA_FILE, (path / DATA_FILE).stat().st_size)  # which frees the blocks after its end
 
 
 class Reserve:

@@ -48,9 +48,14 @@ class Space:
     live_bytes: int = 0
 
 
+SEEMS_FULL: list[Callable[[], bool]] = []
+"""They say whether this process must take its disk for full. Only the peers of a test have one."""
+
+
 def disk_free(path: Path) -> int:
     """The free space on the disk of `path`, in bytes."""
-    return shutil.disk_usage(path).free
+    free = shutil.disk_usage(path).free
+    return 0 if any(seems_full() for seems_full in SEEMS_FULL) else free
 
 
 def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHRINK_BYTES) -> bool:

@@ -91,6 +91,10 @@ cycles would take a twentieth of its time."""
 
 INSECURE = "nothing is encrypted (init --insecure): who can reach the network can read and change all data"
 
+HAS_FAILPOINTS = (
+    "failpoints are enabled (--failpoints or SHARDKV_FAILPOINTS), and can make this peer exit, wait or fail"
+)
+
 STILL_FOUNDS = "remove --found once the cluster serves: with it, losing the controllers' disks can begin a new cluster"
 
 VIEW_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "--viewer")
@@ -223,8 +227,10 @@ def _serve(
 
     if failpoints is not None and (wrong := _arm(failpoints, report)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
-    if file is not None and is_loopback(settings.listen[0]) and obey_cuts(file.absolute().parent, settings.name):
-        warnings = [*warnings, "a test may cut this peer off from others: it obeys run/cuts"]
+    if failpoints is not None:
+        warnings = [*warnings, f"{HAS_FAILPOINTS}; set now: {failpoints or 'none'}"]
+    if file and is_loopback(settings.listen[0]) and obey_cuts(file.absolute().parent, settings.name, report):
+        warnings = [*warnings, "a test may cut this peer off from others, or break its disk: it obeys run/cuts"]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
     # Nearly all objects so far stay for ever, so the garbage collector can ignore them.
@@ -384,6 +390,8 @@ def _hold(descriptor: int) -> None:
     from shardkv.tools.cluster.processes import write_pid
 
     os.set_inheritable(descriptor, False)
+    with suppress(PermissionError):  # most launchers have given it a session of its own already
+        os.setsid()
     write_pid(descriptor, os.getpid())
 
 

@@ -8,6 +8,7 @@ something cannot be sent soon, a message to a peer is dropped, and a call fails.
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
@@ -61,9 +62,10 @@ from shardkv.raftlog.net.tcp_link import (
     HandshakeRefused,
     Outbox,
     Troubles,
+    cross_link,
     dial,
     is_cut,
-    while_cut,
+    link_delay_s,
 )
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
 from shardkv.raftlog.window import note_slow_bytes
@@ -97,6 +99,8 @@ class _Link:
         self.silence = Silence()
         self.redials = 0
         """So many more failed dials go to `on_unreachable`."""
+        self.delayed: deque[bytes] = deque()
+        """The messages that a test's slow link holds back, oldest first."""
 
 
 class TcpTransport:
@@ -170,20 +174,35 @@ class TcpTransport:
             link = self._links.get(to)
             if link is None or link.outbox is None:
                 continue
-            if CUT_RULES and is_cut(link.address):
-                link.silence.asked.set()
-                continue
             data = encoded.get(id(message))
             if data is None:
                 data = encoded[id(message)] = encode_message_bytes(message)
             if len(data) > MAX_ITEM_BYTES:
                 self._troubles(f"a {type(message).__name__} of {len(data)} bytes is dropped: above {MAX_ITEM_BYTES}")
                 continue
-            link.outbox.put(data)  # without room it is dropped: the core sends again what is not answered
+            if not (CUT_RULES and self._holds_back(link, data)):
+                link.outbox.put(data)  # without room it is dropped: the core sends again what is not answered
             touched[link] = link.outbox
         for link, outbox in touched.items():
             outbox.flush()
             link.silence.asked.set()
+
+    def _holds_back(self, link: _Link, data: bytes) -> bool:
+        """Whether a test's fault of the link drops this message, or delays it."""
+        delay_s = link_delay_s(link.address)
+        if not (delay_s or link.delayed):
+            return False
+        if delay_s != float("inf") and self._nursery is not None:
+            link.delayed.append(data)
+            self._nursery.start_soon(self._send_delayed, link, delay_s)
+        return True
+
+    async def _send_delayed(self, link: _Link, delay_s: float) -> None:
+        await trio.sleep(delay_s)
+        data = link.delayed.popleft()  # the oldest, because Trio wakes tasks in any order
+        if link.outbox is not None and link_delay_s(link.address) != float("inf"):
+            link.outbox.put(data)
+            link.outbox.flush()
 
     async def run(self) -> None:
         """Keep connections to all other peers. Runs for ever; call it once."""
@@ -245,19 +264,20 @@ class TcpTransport:
 
         async with stream, trio.open_nursery() as nursery:
             nursery.start_soon(write)
-            nursery.start_soon(self._read_signs, peer, stream, silence, nursery.cancel_scope)
+            nursery.start_soon(self._read_signs, peer, link, stream, nursery.cancel_scope)
             await (silence.wait() if welcome.signs else trio.sleep_forever())
             self._troubles(f"peer {peer} at {where} is dialled again: {SILENT}")
             is_silent, link.redials = True, 0  # it may live, so this is no reason for a fast fail-over
             nursery.cancel_scope.cancel()
         return not is_silent and not is_cut(link.address)
 
-    async def _read_signs(self, peer: int, stream: Stream, silence: Silence, scope: trio.CancelScope) -> None:
+    async def _read_signs(self, peer: int, link: _Link, stream: Stream, scope: trio.CancelScope) -> None:
         """Cancel `scope` when the other side closes the connection, or sends what is no sign of life."""
         deframer = Deframer(MAX_HANDSHAKE_BYTES)
         with suppress(trio.BrokenResourceError, CodecError):
             while data := await stream.receive_some(RECEIVE_BYTES):
-                silence.heard = True
+                if link_delay_s(link.address, inbound=True) != float("inf"):
+                    link.silence.heard = True
                 if any((AT_WORK, True) in decode_replies(body) for body in deframer.feed(bytes(data))):
                     self.on_moving(peer)
                     self._tell_clients()
@@ -719,7 +739,7 @@ class TcpRpcClient:
                 await connection.wake.wait()
             self.requests_sent += len(batch)
             if CUT_RULES:
-                await while_cut(connection.address)
+                await cross_link(connection.address)
             await stream.send_all(b"".join(encode_batch(batch, connection.limits, SENT_BYTES)))
 
     async def _receive(self, connection: _Connection, stream: Stream, scope: trio.CancelScope) -> None:
@@ -727,13 +747,13 @@ class TcpRpcClient:
         try:
             while data := await stream.receive_some(RECEIVE_BYTES):
                 if CUT_RULES:
-                    await while_cut(connection.address)
+                    await cross_link(connection.address, inbound=True)
                 for number, reply in connection.replies_in(bytes(data), trio.current_time()):
                     connection.answered(number, reply)
         except trio.BrokenResourceError as error:
             why = f"the connection was lost: {error.__cause__ or error}"
         except CodecError as error:
             why = f"the server speaks another protocol: {error}"
-        await while_cut(connection.address)
+        await cross_link(connection.address, inbound=True)
         connection.close(why)
         scope.cancel()

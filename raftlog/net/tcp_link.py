@@ -9,6 +9,7 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Final
 
 import trio
@@ -89,22 +90,29 @@ async def receive(stream: Stream, missing: int = 0) -> bytes:
 
 CUT_LOOK_S = 0.02
 
-CUT_RULES: list[Callable[[str], bool]] = []
-"""They say whether this process is cut off from an address. Only the peers of a test have one, and each applies
-it to the connections that it has dialled."""
+CUT_RULES: list[Callable[[str, bool], float]] = []
+"""They say by how many seconds the data that this process sends to an address is late, or with True the data that it gets
+from there. `inf` is a cut. Only the peers of a test have one, and each applies it to the connections that it has dialled."""
+
+
+def link_delay_s(address: Address | str, *, inbound: bool = False) -> float:
+    """What `CUT_RULES` say about one direction of the link to that address."""
+    if not CUT_RULES:
+        return 0.0
+    return max(rule(address if isinstance(address, str) else address_text(address), inbound) for rule in CUT_RULES)
 
 
 def is_cut(address: Address | str) -> bool:
-    """Whether nothing may pass between this process and that address now."""
-    if not CUT_RULES:
-        return False
-    return any(rule(address if isinstance(address, str) else address_text(address)) for rule in CUT_RULES)
+    """Whether the link between this process and that address is cut now, in at least one direction."""
+    return inf in (link_delay_s(address), link_delay_s(address, inbound=True))
 
 
-async def while_cut(address: Address | str) -> None:
-    """Wait for the end of a cut. Without one, this is no checkpoint."""
-    while is_cut(address):
+async def cross_link(address: Address | str, *, inbound: bool = False) -> None:
+    """Wait for the end of a cut in one direction, and for the delay of a slow link. Without either, this is no checkpoint."""
+    while (delay_s := link_delay_s(address, inbound=inbound)) == inf:
         await trio.sleep(CUT_LOOK_S)
+    if delay_s:
+        await trio.sleep(delay_s)
 
 
 async def dial(
@@ -122,7 +130,8 @@ async def dial(
                 raise
         token = replace(token, secret=token.second, second=b"")
     with trio.move_on_after(CONNECT_S):
-        await while_cut(address)
+        await cross_link(address)
+        await cross_link(address, inbound=True)
         raw = await connect_to_any(ips or address[:1], address[1])
         done = False
         try:

@@ -345,6 +345,11 @@ class RaftReplica(Replica):
                 call.reply([int(Code.OK), *self.members().encode()])
             case Method.PEER_COMPACT:
                 call.reply([int(Code.OK), *self.node.compact_to(*call.args)])
+            case Method.PEER_FLUSH:
+                if self.node.maintenance.due is not None:  # otherwise there is nothing to flush
+                    self.node.maintenance.due = self.node.clock()
+                    self.node.wake()
+                call.reply([int(Code.OK)])
             case Method.PEER_DISK_IDS:
                 call.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:

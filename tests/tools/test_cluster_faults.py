@@ -94,8 +94,10 @@ async def test_a_stop_is_orderly_a_kill_is_not_and_a_power_cut_is_silent(shardkv
         if isinstance(cluster, SimCluster):
             return not cluster._world._machine(A).up
         monkeypatch.setattr(cut_file, "CUT_RULES", rules := [])
-        assert cut_file.obey_cuts(cluster.folder, "server-0-0")
-        return rules[0](cluster.addresses()[A])
+        monkeypatch.setattr(cut_file, "OBSERVERS", [])
+        monkeypatch.setattr(cut_file, "SEEMS_FULL", [])
+        assert cut_file.obey_cuts(cluster.folder, "server-0-0", print)
+        return rules[0](cluster.addresses()[A], False) == inf
 
     async with shardkv_both(**ONE) as cluster, cluster.client(deadline_s=60) as kv:
         for fault in ("stop", "kill", "power_cut"):
@@ -185,10 +187,11 @@ async def test_a_real_peer_that_is_added_later_obeys_cuts(shardkv_cluster):
 def test_cuts_of_a_test_that_is_gone_are_not_obeyed(tmp_path):
     (tmp_path / "tested").mkdir()
     cuts = cut_file.CutFile(tmp_path / "tested")
-    cuts.write(cut_file.Cuts([A]), {})
+    cuts.write(cut_file.Cuts([A]), {A: cut_file.DiskFaults(1.0, True, True)}, {})
     shutil.copytree(tmp_path / "tested", tmp_path / "left")
     cuts.close()
-    assert not cut_file.obey_cuts(tmp_path / "left", A) and not cut_file.CUT_RULES
+    assert not cut_file.obey_cuts(tmp_path / "left", A, print)
+    assert not (cut_file.CUT_RULES or cut_file.OBSERVERS or cut_file.SEEMS_FULL)
 
 
 async def test_real_peers_refuse_what_they_cannot_do(tmp_path, autojump_clock):

@@ -1,36 +1,60 @@
-"""The cuts between the peers of a test, and the file that tells real peers of them.
+"""The faults of links and disks in a test's cluster, and the file that tells real peers of them.
 
-A peer reads the file at each use. So a cut holds at once, also for peers that are paused, restart, or are added later.
+A peer reads the file at each use. So a fault holds at once, also for peers that are paused, restart, or are added later.
 
 **The rule**: a peer obeys the file only if a test held its lock when the peer started. The file of a test that was killed,
-or in a copy of the directory, cuts nothing.
+or in a copy of the directory, has no effect.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from shardkv.places import RUN_FOLDER, pid_file
 from shardkv.raftlog.net.tcp_link import CUT_RULES
+from shardkv.store.errors import StoreError
+from shardkv.store.failpoints import OBSERVERS, Failpoint
+from shardkv.store.space import SEEMS_FULL
 from shardkv.tools.cluster.processes import is_locked, take_lock
 
 FILE, LOCK = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
+DISK_ERROR = "disk_error"
+"""The event that a peer logs when the test's fault makes one of its commits fail."""
 
 
 class Cuts(NamedTuple):
-    """The names of the isolated peers, and of those on each side of the partition."""
+    """The faults of the links between peers: the names of the isolated peers, and of those on each side of the partition.
+    `delays` has a source, a target and the seconds that messages between them are late; `inf` is a one-way cut."""
 
     isolated: Sequence[str] = ()
     sides: Sequence[Sequence[str]] = ()
+    delays: Sequence[tuple[str, str, float]] = ()
+
+    def delay_s(self, source: str, target: str) -> float:
+        """How late a message arrives, or `inf` if it never does. A peer that is on no side reaches all that are not
+        isolated. Of several delays of one link, the longest counts."""
+        is_alone = source in self.isolated or target in self.isolated
+        if source != target and (is_alone or sum(source in side or target in side for side in self.sides) == 2):
+            return inf
+        return max((late_s for one, other, late_s in self.delays if (one, other) == (source, target)), default=0.0)
 
     def separate(self, one: str, other: str) -> bool:
-        """A peer that is on no side reaches all that are not isolated."""
-        is_alone = one in self.isolated or other in self.isolated
-        return one != other and (is_alone or sum(one in side or other in side for side in self.sides) == 2)
+        """Whether the link between two peers is cut in at least one direction."""
+        return inf in (self.delay_s(one, other), self.delay_s(other, one))
+
+
+class DiskFaults(NamedTuple):
+    """What is wrong with the disk of one peer. Each commit takes `delay_s` longer."""
+
+    delay_s: float = 0.0
+    is_full: bool = False
+    fails: bool = False
 
 
 class CutFile:
@@ -43,32 +67,51 @@ class CutFile:
         (folder / RUN_FOLDER).mkdir(exist_ok=True)
         self._lock = take_lock(folder / LOCK)
 
-    def write(self, cuts: Cuts, addresses: Mapping[str, str], silent: str = "") -> None:
-        """Put these cuts into force. The peer `silent` is also isolated, until its next start."""
-        if silent:
-            self._silent[silent] = pid_file(self._folder, silent).read_text()
+    def write(
+        self, cuts: Cuts, disks: Mapping[str, DiskFaults], addresses: Mapping[str, str], silent: Iterable[str] = ()
+    ) -> None:
+        """Put these faults into force, all at one instant. Each `silent` peer is also isolated, until its next start."""
+        self._silent |= {name: pid_file(self._folder, name).read_text() for name in silent}
+        names = {at: name for name, at in addresses.items()}
         new = self._folder / f"{FILE}.new"
-        new.write_text(json.dumps([*cuts, self._silent, {at: name for name, at in addresses.items()}]))
+        new.write_text(json.dumps({"cuts": cuts, "disks": disks, "silent": self._silent, "names": names}))
         new.replace(self._folder / FILE)
 
     def close(self) -> None:
-        """End all cuts for good."""
+        """End all faults for good."""
         os.close(self._lock)
         for name in (FILE, LOCK):
             (self._folder / name).unlink(missing_ok=True)
 
 
-def obey_cuts(folder: Path, me: str) -> bool:
-    """The peer's side. Returns whether a test has asked for it."""
+def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -> bool:
+    """The peer's side. Returns whether a test has asked for it. `report` logs an event."""
 
-    def rule(address: str) -> bool:
+    def delay_s(address: str, inbound: bool) -> float:
         try:
-            isolated, sides, silent, names = json.loads((folder / FILE).read_bytes())
-            isolated += [name for name, pid in silent.items() if pid_file(folder, name).read_text() == pid]
+            found = json.loads((folder / FILE).read_bytes())
+            silent = [name for name, pid in found["silent"].items() if pid_file(folder, name).read_text() == pid]
         except FileNotFoundError:
-            return False
-        return Cuts(isolated, sides).separate(me, names.get(address, address))
+            return 0.0
+        cuts, other = Cuts(*found["cuts"]), found["names"].get(address, address)
+        cuts = cuts._replace(isolated=[*cuts.isolated, *silent])
+        return cuts.delay_s(other, me) if inbound else cuts.delay_s(me, other)
+
+    def disk() -> DiskFaults:
+        try:
+            return DiskFaults(*json.loads((folder / FILE).read_bytes())["disks"].get(me, ()))
+        except FileNotFoundError:
+            return DiskFaults()
+
+    def before_commit(point: Failpoint, by: object) -> None:
+        if point.name.endswith(".commit") and any(faults := disk()):
+            time.sleep(faults.delay_s)
+            if faults.fails:
+                report({"event": DISK_ERROR, "point": point.name})
+                raise StoreError("the test has made its disk fail")
 
     if asked := os.access(folder / LOCK, os.R_OK) and is_locked(folder / LOCK):
-        CUT_RULES.append(rule)
+        CUT_RULES.append(delay_s)
+        OBSERVERS.append(before_commit)
+        SEEMS_FULL.append(lambda: disk().is_full)
     return asked

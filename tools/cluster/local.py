@@ -462,8 +462,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         for name in (name for gid in gids for name in manifest.names(gid) if name not in done):
             self.start_one(name, report, fork=True)
 
-    def start_one(self, name: str, report: UpReport, *, fork: bool = False) -> None:
-        """Start a peer, unless it is running or its directory is lost."""
+    def start_one(self, name: str, report: UpReport, *, fork: bool = False, wait: bool = False) -> None:
+        """Start a peer, unless it is running or its directory is lost. For the options see `PeerProcess.start`."""
         process = self.process(name)
         if process.is_running():
             report.running.append(name)
@@ -479,7 +479,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             with suppress(SettingsError):  # the peer says what is wrong
                 listen = read_settings(settings_file(self.folder, name)).listen
                 process.failpoints = self.failpoints if is_loopback(listen[0]) else None
-        if process.start(settings_file(self.folder, name), fork=fork):
+        if process.start(settings_file(self.folder, name), fork=fork, wait=wait):
             self.tell(f"starting {name}")
             report.started.append(name)
         else:
@@ -686,8 +686,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         self._running(name)
         await self._end([name])
 
-    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
-        """Start one peer, and wait until it listens."""
+    async def start(self, name: str, limit_s: float = USABLE_S, *, fork: bool = False) -> None:
+        """Start one peer, and wait until it listens. `fork` is faster for a process that has started peers before."""
         async with self._in_turn():
             gid, _ = self._numbers(name)
             if not self.manifest.local:
@@ -703,7 +703,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 )
             self._must_have_floor([name])
             report = UpReport()
-            self.start_one(name, report)
+            self.start_one(name, report, fork=fork, wait=fork)
             if report.running:
                 raise ClusterError(f"{name} runs already")
             if report.troubles:

@@ -17,11 +17,13 @@ import json
 import os
 import random
 import re
+import select
 import signal
 import socket
 import struct
 import subprocess
 import sys
+import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -61,6 +63,25 @@ class LockHeld(Exception):
     """Another process has the lock."""
 
 
+class _ForkedEnd:
+    """The pipe on which the fork server tells the exit code of a program."""
+
+    def __init__(self, pipe: int) -> None:
+        self.code: int | None = None
+        self._pipe = pipe
+        self._close = weakref.finalize(self, os.close, pipe)
+
+    def has_come(self, limit_s: float) -> bool:
+        """Wait for the end, at most `limit_s`. `code` stays None if the fork server could not tell it."""
+        if self._close.alive:
+            poll = select.poll()
+            poll.register(self._pipe)
+            if poll.poll(1000 * limit_s):
+                self.code = int(said) if (said := os.read(self._pipe, 16)) else None
+                self._close()
+        return not self._close.alive
+
+
 @dataclass
 class PeerProcess:
     """The process of one peer, whether it runs or not. Its log is `logs/<name>.jsonl`, one event per line."""
@@ -77,6 +98,7 @@ class PeerProcess:
     """What runs the peer, as Python's arguments."""
     failpoints: Callable[[str], list[str]] | None = None
     """With this the peer allows failpoints. For its name it gives those that are set at its next start."""
+    _end: _ForkedEnd | None = field(default=None, init=False, repr=False, compare=False)
 
     @property
     def pid_file(self) -> Path:
@@ -90,11 +112,12 @@ class PeerProcess:
 
     # --- to start it -------------------------------------------------------------------------------------------------
 
-    def start(self, settings: Path, *, fork: bool = False) -> bool:
+    def start(self, settings: Path, *, fork: bool = False, wait: bool = False) -> bool:
         """Start the process, unless it is running. Returns whether it was started. The peer then still has to open
         its data.
 
-        With `fork`, an ordinary peer is started by the fork server. Its exit code is not known then.
+        With `fork`, an ordinary peer is started by the fork server. Its exit code is known then only with `wait`, which
+        keeps a second process beside the peer.
         """
         need_linux("starting a peer")
         for file in (self.pid_file, self.log_file):
@@ -114,10 +137,10 @@ class PeerProcess:
                     self.child.wait(ENDING_S)
             os.ftruncate(lock, 0)
             with inheriting_owner(self.log_file), self.log_file.open("ab") as log:
-                self.log_start = log.tell()
+                self.log_start, self._end = log.tell(), None
                 if fork and not self._is_special():
                     self.child = None
-                    write_pid(lock, self._fork(settings, lock, log.fileno()))
+                    self._fork(settings, lock, log.fileno(), wait)
                     return True
                 self.child = subprocess.Popen(
                     [*serve_command(settings, pid_fd=lock, program=self.program), *self._options()],
@@ -133,13 +156,17 @@ class PeerProcess:
             os.close(lock)  # the child has it
         return True
 
-    def _fork(self, settings: Path, lock: int, log: int) -> int:
-        start = Start(PEER_MODULES, (str(settings), "--json", f"--pid-fd={KEPT}", *self._options()), self.name)
-        with fork_server().start(start, log, log, keep=lock) as answer:
-            pid = answer.read()
-        if not pid:
+    def _fork(self, settings: Path, lock: int, log: int, wait: bool) -> None:
+        words = str(settings), "--json", f"--pid-fd={KEPT}", *self._options()
+        with fork_server().start(Start(PEER_MODULES, words, "" if wait else self.name), log, log, keep=lock) as answer:
+            if wait:
+                self._end = _ForkedEnd(os.dup(answer.fileno()))
+                while not (has_started := bool(os.fstat(lock).st_size)) and not self._end.has_come(0.001):
+                    pass  # the peer writes its own process id
+            elif has_started := bool(pid := answer.read()):
+                write_pid(lock, int(pid))
+        if not has_started and self.exit_code() is None:
             raise ProcessError("no peer can be started: the process that should start them has ended")
-        return int(pid)
 
     def _options(self) -> list[str]:
         if self.failpoints is None:
@@ -174,6 +201,9 @@ class PeerProcess:
 
     def exit_code(self) -> int | None:
         """The exit code, if this process started the peer and the peer has ended."""
+        if self._end is not None:
+            self._end.has_come(0.0 if self.is_running() else ENDING_S)
+            return self._end.code
         return None if self.child is None else self.child.poll()
 
     # --- to end it ---------------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from difflib import get_close_matches
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any, Literal
 
@@ -15,13 +16,15 @@ import trio
 import shardkv
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import KvError
 from shardkv.peer.admin import STATUS_S
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.records import open_record
-from shardkv.tools.cluster.cut_file import Cuts
+from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import USABLE_S
 from shardkv.tools.cluster.procedures.replacement import REPLACE_S
+from shardkv.tools.common.cuts import between
 from shardkv.tools.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, Trap, points
 from shardkv.tools.harness.fault_log import FaultLog
 from shardkv.tools.harness.progress import Progress, followed_leader
@@ -29,6 +32,8 @@ from shardkv.tools.harness.snapshots import SNAPSHOT_S
 from shardkv.tools.inspect.api import Disks, Peer
 
 State = Literal["running", "paused", "down"]
+Side = str | Iterable[str]
+"""The name of a peer, or several names."""
 
 
 class Cluster(ABC):
@@ -41,6 +46,9 @@ class Cluster(ABC):
     def __init__(self) -> None:
         self._faults = FaultLog()
         self._cuts = Cuts()
+        self._disk_faults: dict[str, DiskFaults] = {}
+        self._failing: dict[str, Callable[[], bool]] = {}
+        """For each peer whose disk fails: whether one of its commits has met that fault."""
         self._service = True
         """Whether group 0 are controllers."""
         self._has_ended = False
@@ -56,13 +64,21 @@ class Cluster(ABC):
     def controllers(self) -> Sequence[str]:
         """The addresses of the controllers, for `shardkv.connect`."""
 
-    def client(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
-        """Connect a client: `async with cluster.client() as kv`. The options are those of `shardkv.connect`."""
+    def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
+        """Connect a client: `async with cluster.client() as kv`. The options are those of `shardkv.connect`.
+
+        With `peer`, each request for the present members of that peer's group goes to that peer, also if it does not lead.
+        Then a call ends at its deadline, with `Unavailable` or `Maybe`. Other groups are reached as usual.
+        """
+        if peer is not None:
+            group = self.addresses(self._gid_of(peer))
+            options["routes"] = {**(options.get("routes") or {}), **dict.fromkeys(group.values(), group[peer])}
         return shardkv.connect(list(self.controllers), **options)
 
     @abstractmethod
-    def controller_client(self) -> ControllerClient:
-        """A client of the controller peers, which adds and removes groups and moves shards. It needs no closing."""
+    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
+        """A client of the controller peers, which adds and removes groups and moves shards. It needs no closing, and keeps
+        its leader between calls. With `peer`, it asks only that controller, also if that does not lead."""
 
     def sweep_from_here(self) -> None:  # noqa: B027
         """Tell `sim_cluster_sweep` that the test so far was preparation. Real peers are not swept, and ignore this."""
@@ -112,6 +128,8 @@ class Cluster(ABC):
         """Wait until each leader's log is stored, and return the leaders. Meanwhile `late` says what is missing."""
         goals: dict[tuple[int, ...], int] = {}
         while True:
+            if not leaders_only:
+                await self._flush_now(gids)
             await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
             running = {gid: self._running(gid) for gid in sorted(gids)}
             found = await self._progress([name for names in running.values() for name in names])
@@ -152,12 +170,25 @@ class Cluster(ABC):
         with self._fault("power_cut", name, is_up=True):
             await self._power_cut(name)
 
+    async def crash_group(self, gid: int) -> list[str]:
+        """Cut the power of all peers of a group at one instant, each as by `power_cut`. Returns the names of those that were
+        up; `start` each of them to end the fault."""
+        __tracebackhide__ = True
+        self._need_group(gid)
+        if not (names := [name for name in self.addresses(gid) if self._state(name) != "down"]):
+            raise ClusterError(f"no peer of group {gid} runs")
+        with self._fault(f"crash_group {gid}", names[0], named=False):
+            await self._power_cut(*names)
+        return names
+
     async def start(self, name: str, limit_s: float = USABLE_S) -> None:
         """Start one peer from its disk. Returns when it runs, or has crashed as `crash_at` asks. Outside of `shardkv_both`,
         a process that does not start raises `ProcessError`."""
         __tracebackhide__ = True
         with self._fault("start", name):
             self._need_disk(name)
+            if name in self._failing:
+                raise WrongCall(f"the disk of {name} fails: `await cluster.heal_disk({name!r})` before `start`")
             await self._start(name, limit_s)
 
     def pause(self, name: str) -> None:
@@ -237,16 +268,41 @@ class Cluster(ABC):
         """Cut the links between peers of different sides, until `heal` or the next `partition`. A side is a name or
         several. Clients, and peers that are on no side, still reach all."""
         __tracebackhide__ = True
+        parts = self._sides("a partition needs two or more sides", sides)
+        with self._fault(f"partition {' | '.join(map(', '.join, parts))}", parts[0][0], named=False):
+            self._cut(self._cuts._replace(sides=parts))
+
+    def cut_one_way(self, sources: Side, targets: Side) -> None:
+        """Drop what the `sources` send to the `targets`, until `heal`. Each is a name or several. Messages in the other
+        direction still arrive, until their connection times out after a few seconds, as behind a firewall."""
+        __tracebackhide__ = True
+        ones, others = self._sides("a one-way cut needs two sides", (sources, targets))
+        with self._fault(f"cut_one_way {', '.join(ones)} -> {', '.join(others)}", ones[0], named=False):
+            self._delay([(one, other, inf) for one in ones for other in others])
+
+    def slow_link(self, one: Side, other: Side, delay_s: float = 0.2) -> None:
+        """Delay the messages between two sides by `delay_s` in each direction, until `heal`. A side is a name or several.
+        Of several delays of one link, the longest counts."""
+        __tracebackhide__ = True
+        ones, others = self._sides("a slow link needs two sides", (one, other))
+        _need_delay(delay_s)
+        with self._fault(f"slow_link {', '.join(ones)} | {', '.join(others)} by {delay_s:g} s", ones[0], named=False):
+            self._delay([(*link, delay_s) for link in sorted(between(ones, others))])
+
+    def _delay(self, delays: Sequence[tuple[str, str, float]]) -> None:
+        self._cut(self._cuts._replace(delays=(*self._cuts.delays, *delays)))
+
+    def _sides(self, need: str, sides: Sequence[Side]) -> list[list[str]]:
+        __tracebackhide__ = True
         parts = [list(side) if isinstance(side, Iterable) and not isinstance(side, str) else [side] for side in sides]
         for name in (names := [name for part in parts for name in part]):
             self._need_peer(name)
         if len(parts) < 2 or not all(parts) or len(set(names)) < len(names):
-            raise WrongCall("a partition needs two or more sides, each with peers of its own")
-        with self._fault(f"partition {' | '.join(map(', '.join, parts))}", names[0], named=False):
-            self._cut(self._cuts._replace(sides=parts))
+            raise WrongCall(f"{need}, each with peers of its own")
+        return parts
 
     def heal(self) -> None:
-        """End the cuts of `isolate` and `partition`."""
+        """End the faults of links: `isolate`, `partition`, `cut_one_way` and `slow_link`. For disks see `heal_disk`."""
         if any(self._cuts):
             self._cut(Cuts())
         self._faults.lines.append("heal")
@@ -255,6 +311,76 @@ class Cluster(ABC):
         return not self._cuts.separate(one, other)
 
     # --- disks -------------------------------------------------------------------------------------------------------
+
+    async def slow_disk(self, name: str, delay_s: float = 0.2) -> None:
+        """Make each commit of a peer take `delay_s` longer, until `heal_disk`. A peer exits if a write to its log takes
+        5 s."""
+        __tracebackhide__ = True
+        _need_delay(delay_s)
+        with self._fault(f"slow_disk {name} by {delay_s:g} s", name, named=False):
+            await self._break_disk(name, delay_s=delay_s)
+
+    async def disk_full(self, name: str) -> None:
+        """Leave no free space on the disk of a peer, until `heal_disk`. Returns when the peer has noticed, if it runs. A
+        group refuses puts while its leader or a majority has no space, but it accepts deletes."""
+        __tracebackhide__ = True
+        with self._fault("disk_full", name):
+            await self._break_disk(name, is_full=True)
+
+    async def disk_error(self, name: str) -> None:
+        """Make each commit of a peer fail, until `heal_disk`. So the peer exits when it next writes. If it never does, the
+        fault has had no effect, which fails a test with `shardkv_both`."""
+        __tracebackhide__ = True
+        with self._fault("disk_error", name, is_up=True):
+            has_failed = self._watch_disk_error(name)
+            await self._break_disk(name, fails=True)
+            self._failing.setdefault(name, has_failed)
+            if self._unmet_disk_errors not in self._faults.checks:
+                self._faults.checks.append(self._unmet_disk_errors)
+
+    async def heal_disk(self, name: str, limit_s: float = REACH_S) -> None:
+        """End `slow_disk`, `disk_full` and `disk_error` of a peer. After `disk_error` it first waits until a write has failed
+        and the peer is down, at most `limit_s`; then `start` the peer."""
+        __tracebackhide__ = True
+        with self._fault("heal_disk", name):
+            if name not in self._disk_faults:
+                raise ClusterError(f"the disk of {name} has no fault to end")
+            await self._heal_disk(name, limit_s)
+
+    async def _heal_disk(self, name: str, limit_s: float) -> None:
+        __tracebackhide__ = True
+        with _limit(limit_s):
+            while name in self._failing and self._state(name) != "down":
+                await trio.sleep(LOOK_S)
+        has_failed = self._failing.pop(name, lambda: True)
+        await self._set_disk(name, DiskFaults())
+        if not has_failed():
+            raise ClusterError(_no_write(name))
+
+    def _unmet_disk_errors(self) -> list[str]:
+        unmet = [name for name, has_failed in self._failing.items() if not has_failed()]
+        for name in unmet:
+            del self._failing[name]
+        return [*map(_no_write, unmet)]
+
+    async def _break_disk(self, name: str, **faults: Any) -> None:
+        __tracebackhide__ = True
+        self._need_disk(name)
+        await self._set_disk(name, self._disk_faults.get(name, DiskFaults())._replace(**faults))
+
+    async def _set_disk(self, name: str, faults: DiskFaults) -> None:
+        """Returns when the peer acts on a change of its free space. A real one looks once a second."""
+        __tracebackhide__ = True
+        was_full = self._disk_faults.get(name, DiskFaults()).is_full
+        self._put_disk_faults({one: its for one, its in {**self._disk_faults, name: faults}.items() if any(its)})
+        await trio.lowlevel.checkpoint()
+        with _limit(REACH_S):
+            while faults.is_full != was_full and self._state(name) == "running":
+                if (its := (await self._progress([name])).get(name)) and its.no_space == faults.is_full:
+                    break
+                await trio.sleep(STATUS_S)
+            return
+        raise ClusterError(f"{name} has not noticed the change of its free space after {REACH_S:g} s")
 
     async def wipe(self, name: str) -> None:
         """Erase the disk of a peer that is down. It cannot start until `replace`."""
@@ -283,11 +409,16 @@ class Cluster(ABC):
 
     async def replace(self, name: str, limit_s: float = REPLACE_S) -> None:
         """Give a peer that is down an empty disk and start it, like `shardkv peer replace`. A majority of its group must
-        agree without it; otherwise it keeps its old disk. Waits until the peer may vote, unless a fault holds that up."""
+        agree without it; otherwise it keeps its old disk. Waits until the peer may vote, unless a fault holds that up.
+        The new disk has none of the old one's faults."""
         __tracebackhide__ = True
+        if name in self._failing:  # the peer may not have exited yet
+            await self._heal_disk(name, REACH_S)
         with self._fault("replace", name, is_up=False):
+            if name in self._disk_faults:
+                await self._heal_disk(name, REACH_S)
             await self._replace(name, limit_s)
-            gid = next(gid for gid in self._gids() if name in self.addresses(gid))
+            gid = self._gid_of(name)
             with _limit(limit_s) as limit:
                 while name in (up := self._running(gid)) and 2 * (len(up) - 1) > len(self.addresses(gid)):
                     its = (await self._progress([name])).get(name)
@@ -314,8 +445,7 @@ class Cluster(ABC):
         Raises `ClusterError` if `name` is no controller, or its disk has no configuration that can be read. So it does if
         the disk is damaged, or is that of another peer.
         """
-        if name not in (controllers := self.addresses(0)):
-            raise WrongCall(f"{name!r} is no controller: the controllers are {', '.join(controllers)}")
+        self._controller_address(name)
         return await self._stored_config(name)
 
     async def snapshot(self, gid: int, limit_s: float = SNAPSHOT_S) -> None:
@@ -332,12 +462,55 @@ class Cluster(ABC):
         self._faults.lines.append(f"snapshot of group {gid}")
         await self._snapshot(gid, limit_s, [one for one in self.addresses(gid) if self._cuts.separate(leader, one)])
 
+    # --- members -----------------------------------------------------------------------------------------------------
+
+    async def add_peer(self, gid: int, limit_s: float = USABLE_S) -> str:
+        """Add a new peer to a group and start it, like `shardkv peer add`. Waits until it votes, and returns its name.
+        Numbers of peers are never used again."""
+        __tracebackhide__ = True
+        self._need_group(gid)
+        with self._fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
+            place = len(self._faults.lines) - 1
+            with self._changing_members(f"no peer was added to group {gid}", limit_s):
+                name = await self._add_peer(gid)
+        self._faults.lines[place] = f"add_peer {name}"
+        return name
+
+    async def remove_peer(self, name: str, limit_s: float = USABLE_S) -> None:
+        """Remove a peer from its group, like `shardkv peer remove`, whether it runs or not. It ends, and is no longer in
+        `addresses`. The group refuses if no majority would work without the peer."""
+        __tracebackhide__ = True
+        with self._fault("remove_peer", name), self._changing_members(f"{name} was not removed", limit_s):
+            await self._remove_peer(name)
+
+    @contextmanager
+    def _changing_members(self, failure: str, limit_s: float) -> Iterator[None]:
+        __tracebackhide__ = True
+        try:
+            with _limit(limit_s) as limit:
+                yield
+        except KvError as error:
+            raise ClusterError(f"{failure}: {error}") from None
+        if limit.cancelled_caught:
+            raise ClusterError(f"{failure} in {limit_s:g} s, but the change may still happen")
+
     # --- checks ------------------------------------------------------------------------------------------------------
 
     def _need_peer(self, name: str) -> None:
         __tracebackhide__ = True
         if name not in (names := list(self.addresses())):
             raise WrongCall(f"there is no peer {name!r}: the peers are {', '.join(names)}")
+
+    def _gid_of(self, name: str) -> int:
+        __tracebackhide__ = True
+        self._need_peer(name)
+        return next(gid for gid in self._gids() if name in self.addresses(gid))
+
+    def _controller_address(self, name: str) -> str:
+        __tracebackhide__ = True
+        if name not in (controllers := self.addresses(0)):
+            raise WrongCall(f"{name!r} is no controller: the controllers are {', '.join(controllers)}")
+        return controllers[name]
 
     def _need_group(self, gid: int) -> None:
         __tracebackhide__ = True
@@ -395,7 +568,18 @@ class Cluster(ABC):
     async def _stop(self, name: str) -> None: ...
 
     @abstractmethod
-    async def _power_cut(self, name: str) -> None: ...
+    async def _power_cut(self, *names: str) -> None:
+        """Cut the power of these peers at one instant."""
+
+    @abstractmethod
+    async def _add_peer(self, gid: int) -> str: ...
+
+    @abstractmethod
+    async def _remove_peer(self, name: str) -> None: ...
+
+    @abstractmethod
+    async def _flush_now(self, gids: Sequence[int]) -> None:
+        """Spare `settle` the wait for the timers by which the running peers of these groups store their state."""
 
     @abstractmethod
     async def _start(self, name: str, limit_s: float) -> None: ...
@@ -421,6 +605,14 @@ class Cluster(ABC):
         """Put these cuts into force, and into `_cuts`."""
 
     @abstractmethod
+    def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
+        """Put these faults into force, and into `_disk_faults`. They outlast a restart."""
+
+    @abstractmethod
+    def _watch_disk_error(self, name: str) -> Callable[[], bool]:
+        """A function that says whether `disk_error` has made a commit of this peer fail since now."""
+
+    @abstractmethod
     def _has_disk(self, name: str) -> bool: ...
 
     @abstractmethod
@@ -439,6 +631,15 @@ class Cluster(ABC):
 
     @abstractmethod
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None: ...
+
+
+def _no_write(name: str) -> str:
+    return f"disk_error() had no effect: {name} has not written to its disk since"
+
+
+def _need_delay(delay_s: float) -> None:
+    if not isinstance(delay_s, int | float) or not 0 < delay_s < inf:
+        raise WrongCall(f"delay_s={delay_s!r}: it must be a number of seconds above 0")
 
 
 def _limit(limit_s: float) -> trio.CancelScope:

@@ -14,6 +14,7 @@ OCCURRENCE_MAX = 999_999_999
 """The most that the text of a failpoint can say."""
 
 KILLED, STOPPED, POWER_CUT = "the test killed it", "the test stopped it", "the test cut its power"
+REMOVED = "the test removed it from its group"
 
 
 def points() -> dict[str, str]:

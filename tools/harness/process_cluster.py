@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
+from functools import cached_property
 from math import inf
 from pathlib import Path
 from types import TracebackType
@@ -16,21 +18,27 @@ from trio.testing import MockClock
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import KvError
+from shardkv.peer.members import find_members
 from shardkv.peer.status import PeerStatus
-from shardkv.places import peer_name
-from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.places import PEER_PREFIX, peer_name
+from shardkv.protocol import Method
+from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.cut_file import CutFile, Cuts
+from shardkv.store.reserve import release_reserve
+from shardkv.tools.cluster.cut_file import DISK_ERROR, CutFile, Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.files.settings import Manifest, share_token
+from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import POLL_S, network, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
+from shardkv.tools.harness.callers import ConnectsForEachCall
 from shardkv.tools.harness.cluster import Cluster, State
-from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, STOPPED, Trap, crashed_at, down_lines
+from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, REMOVED, STOPPED, Trap, crashed_at, down_lines
 from shardkv.tools.harness.progress import Progress
 from shardkv.tools.harness.snapshots import snapshot_processes
 from shardkv.tools.harness.stored_config import read_stored_config
@@ -40,27 +48,6 @@ from shardkv.tools.legacy.names import layout_fields, with_old_members
 from shardkv.tools.simnet.base.virtual_time import VirtualClock
 
 T = TypeVar("T")
-
-
-class _ConnectsForEachCall(ControllerClient):
-    """Holds no connection between its calls. So it needs no `async with`, and works in any event loop."""
-
-    def __init__(self, manifest: Manifest) -> None:
-        super().__init__(TcpRpcClient(), manifest.controllers)  # which is never opened
-        self._manifest = manifest
-        self._sent = 0
-
-    @property
-    def requests_sent(self) -> int:
-        """See `ControllerClient`."""
-        return self._sent
-
-    async def _call(self, *args: Any, **options: Any) -> Any:
-        async with network(self._manifest.cluster, self._manifest.token) as rpc:
-            try:
-                return await ControllerClient(rpc, self._manifest.controllers)._call(*args, **options)
-            finally:
-                self._sent += rpc.requests_sent
 
 
 @LocalCluster.register  # it was one in the first release
@@ -74,8 +61,8 @@ class ProcessCluster(Cluster):
     """
 
     def __init__(self, folder: Path, *, cuts: bool = False, **layout: Any) -> None:
-        """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others. `isolate`, `partition` and
-        `power_cut` need `cuts=True`, which makes the peers a little slower."""
+        """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others. The faults of links, power cuts,
+        and slow, full or failing disks need `cuts=True`, which makes the peers a little slower."""
         super().__init__()
         share_token()
         self._local = LocalCluster(folder)
@@ -97,9 +84,10 @@ class ProcessCluster(Cluster):
         """The addresses of the controllers, which clients need to connect."""
         return list(self.addresses(0).values())
 
-    def controller_client(self) -> ControllerClient:
-        """A client of the controller peers, which adds and removes groups and moves shards. It needs no closing."""
-        return _ConnectsForEachCall(self._local.manifest)
+    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
+        """See `Cluster.controller_client`."""
+        only = None if peer is None else self._controller_address(peer)
+        return ConnectsForEachCall(lambda: self._local.manifest, only)
 
     async def _stored_config(self, name: str) -> ShardConfig:
         manifest = self._local.manifest
@@ -152,15 +140,57 @@ class ProcessCluster(Cluster):
         await self._local.stop(name)
         self._ended_by_test[name, self._local.process(name).log_start] = STOPPED
 
-    async def _power_cut(self, name: str) -> None:
-        self._cut(self._cuts, silent=name)
-        await self._kill(name, POWER_CUT)
+    async def _power_cut(self, *names: str) -> None:
+        self._tell_peers(self._cuts, self._disk_faults, silent=names)  # from this instant on no peer hears them
+        processes = [self._local.process(name) for name in names]
+        for process in processes:
+            process.signal(signal.SIGKILL)
+            self._ended_by_test[process.name, process.log_start] = POWER_CUT
+        for process in processes:
+            await process.kill()
+
+    async def _add_peer(self, gid: int) -> str:
+        manifest = self._local.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            found = await find_members(rpc, gid, self.addresses(gid).values())
+        if found is None:
+            raise ClusterError(f"no peer was added to group {gid}: none of its peers answers")
+        await add_peer(self._local, name := peer_name(gid, found.membership.next_id))
+        return name
+
+    async def _remove_peer(self, name: str) -> None:
+        process = self._local.process(name)
+        await remove_peer(self._local, name)
+        self._local.processes[name] = process  # its log still counts for the report
+        self._ended_by_test.setdefault((name, process.log_start), REMOVED)
+
+    async def _flush_now(self, gids: Sequence[int]) -> None:
+        """While the controllers work on a change or clean up after it, the timers stay in charge. Otherwise `settle` could
+        return between two of their steps."""
+
+        async def ask(rpc: RpcClient, name: str) -> None:
+            with suppress(CallFailed):
+                await rpc.call(addresses[name], Method.PEER_FLUSH, [], timeout_s=POLL_S)
+
+        if self._service:
+            with suppress(KvError):  # controllers without a leader change nothing
+                status = await self._watcher.status(deadline_s=POLL_S)
+                if status["next"] != status["cleaned"] or status["left"]:
+                    return
+        manifest, addresses = self._local.manifest, self.addresses()
+        async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
+            for name in (name for gid in gids for name in self._running(gid)):
+                nursery.start_soon(ask, rpc, name)
+
+    @cached_property
+    def _watcher(self) -> ControllerClient:
+        return self.controller_client()
 
     async def _start(self, name: str, limit_s: float) -> None:
         if self._traps and last_point(process := self._local.process(name)):
             await process.wait_ended(END_S)  # it has said its last words, but may still be dying
         async with self._starting(name):
-            await self._local.start(name, limit_s)
+            await self._local.start(name, limit_s, fork=True)
 
     async def _replace(self, name: str, limit_s: float) -> None:
         async with self._starting(name):
@@ -189,11 +219,22 @@ class ProcessCluster(Cluster):
     def _resume(self, name: str) -> None:
         self._local.resume(name)
 
-    def _cut(self, cuts: Cuts, silent: str = "") -> None:
+    def _cut(self, cuts: Cuts) -> None:
+        self._tell_peers(cuts, self._disk_faults)
+
+    def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
+        self._tell_peers(self._cuts, faults)
+
+    def _tell_peers(self, cuts: Cuts, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
         if self._cut_file is None:
-            raise WrongCall("these peers were not started for cuts: use shardkv_cluster(cuts=True) or shardkv_both")
-        self._cut_file.write(cuts, self.addresses(), silent)
-        self._cuts = cuts
+            raise WrongCall("these peers were not started for faults: use shardkv_cluster(cuts=True) or shardkv_both")
+        self._cut_file.write(cuts, disks, self.addresses(), silent)
+        self._cuts, self._disk_faults = cuts, disks
+
+    def _watch_disk_error(self, name: str) -> Callable[[], bool]:
+        process = self._local.process(name)
+        since = process.log_file.stat().st_size
+        return lambda: any(event.get("event") == DISK_ERROR for event in process.events(since))
 
     def _has_disk(self, name: str) -> bool:
         return has_data(self.folder / name)
@@ -278,7 +319,7 @@ class ProcessCluster(Cluster):
                 "real processes cannot run in the virtual time of `world`, `shardkv_sim` or a mock clock that "
                 "jumps at once or never: the fixture shardkv_both runs one test on real and on simulated peers"
             )
-        self._down_at_end = None
+        self._down_at_end, self._failing = None, {}
         try:
             if self._allows_cuts:
                 with self._local.locked():
@@ -299,7 +340,9 @@ class ProcessCluster(Cluster):
                 await self._local.kill_all()
             if self._cut_file is not None:
                 self._cut_file.close()
-                self._cut_file, self._cuts = None, Cuts()
+                self._cut_file, self._cuts, self._disk_faults = None, Cuts(), {}
+            for database in self.folder.glob(f"{PEER_PREFIX}*/*/"):
+                release_reserve(database)
         left = [name for name, process in self._local.processes.items() if process.is_running()]
         if left:
             raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
@@ -308,6 +351,5 @@ class ProcessCluster(Cluster):
 def _progress_in(status: PeerStatus) -> Progress:
     voters = tuple(peer_name(status["gid"], peer) for peer, votes, *_ in status.get("members", ()) if votes)
     indexes = status["commit"], status["flushed"][1], status["last"][1]
-    return Progress(
-        status["role"], status["term"], *indexes, status["mode"] == "recovering", voters or (status["name"],)
-    )
+    recovering, voters = status["mode"] == "recovering", voters or (status["name"],)
+    return Progress(status["role"], status["term"], *indexes, recovering, voters, status["no_space"])

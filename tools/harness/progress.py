@@ -20,6 +20,7 @@ class Progress(NamedTuple):
     last: int
     recovering: bool = False
     voters: tuple[str, ...] = ()
+    no_space: bool = False
 
     def __str__(self) -> str:
         role = f"{'recovering ' * self.recovering}{self.role}"

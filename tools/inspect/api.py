@@ -17,6 +17,7 @@ from typing import Literal
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
+from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.answers import typed
@@ -124,6 +125,8 @@ class Peer:
     snapshot: int | None = None
     """The index of its snapshot: state/ has the effects of the entries up to there, and a start applies the later ones
     again. 0 if it has none of them, or no log. None if state/ cannot be read."""
+    vote: str | None = None
+    """The name of the peer that it has voted for in `term`, which may be its own. None if it has not voted in that term."""
 
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
         """The entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or more also
@@ -259,7 +262,8 @@ class Disks:
 
 def _peer(place: Path, head: PeerSummary) -> Peer:
     snapshot = None if head.without_state else head.applied.index
-    return Peer(place.name, place, head.gid, head.running, head.term, head.last.index, snapshot)
+    vote = None if head.vote is None else peer_name(head.gid, head.vote)
+    return Peer(place.name, place, head.gid, head.running, head.term, head.last.index, snapshot, vote)
 
 
 def open_peer(directory: Path) -> Peer:

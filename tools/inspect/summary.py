@@ -39,6 +39,7 @@ class PeerSummary:
     voters: list[list[int]] = field(default_factory=list)
     shard_count: int | None = None
     shape: LogShape | None = None
+    vote: int | None = None
 
     @staticmethod
     def from_row(row: Row) -> PeerSummary:

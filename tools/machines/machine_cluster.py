@@ -116,6 +116,9 @@ class ProcessGroup(ProcessCluster):
     async def _replace(self, name: str, limit_s: float) -> None:
         raise ClusterError(f"{name} runs your own state machine, so it cannot be replaced")
 
+    async def _add_peer(self, gid: int) -> str:
+        raise ClusterError("this group runs your own state machine, so no peer can be added")
+
     def _need_no_deaths(self) -> None:
         if deaths := self._local.deaths():
             raise ClusterError("; ".join(deaths))

@@ -15,30 +15,42 @@ from itertools import count
 from random import Random
 from typing import Any
 
+import trio
+
 from shardkv.client.api import Client, make_client, make_group_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Router, Routing
 from shardkv.client.runtime import Runtime
+from shardkv.codes import Code
 from shardkv.config import NSHARDS, ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import RemoteStore
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.service import ControllerService
 from shardkv.ctrler.tokens import change_tokens
+from shardkv.errors import Refused
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.admin import STATUS_S
 from shardkv.peer.calls import Gate, refuse_unknown
 from shardkv.peer.kvsrv import KvServer
+from shardkv.peer.members import ATTEMPT_S
 from shardkv.peer.server import GroupServer
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import CONTROL_METHODS
+from shardkv.protocol import CONTROL_METHODS, Method
+from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.sessions import SESSIONS_MAX
-from shardkv.raftlog.types import LEVEL
+from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
+from shardkv.replies import code_in, reason_in
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.procedures.members import KNOWN_S
+from shardkv.tools.harness.callers import client_of_one
+from shardkv.tools.harness.crash_points import REMOVED
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.crashable import CrashableGroups
 from shardkv.tools.sim.directories import Copies
@@ -326,10 +338,62 @@ class SimCluster(CrashableGroups):
 
         return Router(rpc, query, rng)
 
-    def controller_client(self) -> ControllerClient:
-        """A client of the controller peers, which adds and removes groups and moves shards."""
+    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
+        """See `Cluster.controller_client`."""
+        only = None if peer is None else self._controller_address(peer)
         host = self._client_host()
-        return ControllerClient(self._world.net.rpc(host), self.store._addresses, self._world.rng("control", host.name))
+        rpc, rng = self._world.net.rpc(host), self._world.rng("control", host.name)
+        return ControllerClient(rpc, self.store._addresses, rng) if only is None else client_of_one(rpc, only, rng)
+
+    # --- members -------------------------------------------------------------------------------------------------
+
+    async def _add_peer(self, gid: int) -> str:
+        group = self._group(gid)
+        peer = 1 + max(group._incarnations)  # which also has the removed peers
+        group._incarnations[peer] = 1
+        group._add(peer, await self._change_members(group, Method.PEER_ADD, peer, 1))
+        self._members_changed(group)
+        while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
+            await trio.sleep(STATUS_S)
+            if peer not in group.peers:
+                raise ClusterError(f"{server_name(gid, peer)} has ended as a learner")
+        if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves
+            await self.controller_client().report(gid, self.addresses(gid))
+        return group.names[peer]
+
+    async def _remove_peer(self, name: str) -> None:
+        group, peer = self._find(name)
+        with trio.move_on_after(KNOWN_S):
+            while not group._gid and not self._are_known({at for one, at in self.addresses(0).items() if one != name}):
+                await trio.sleep(STATUS_S)
+        await self._change_members(group, Method.PEER_REMOVE, peer)
+        if peer in group.peers:
+            await self._stop(name)
+            self._world._down[name] = REMOVED
+        group.names.pop(peer, None)
+        self._members_changed(group)
+
+    def _are_known(self, controllers: set[str]) -> bool:
+        """Whether the peers of the shard groups know these addresses. `shardkv peer remove` waits for that too."""
+        replicas = (alive.replica for group in self._groups.values() for alive in group.peers.values())
+        return all(controllers <= set(replica.controllers()) for replica in replicas if replica is not None)
+
+    async def _change_members(self, group: SimGroup, method: Method, *args: int) -> LogId:
+        host = self._client_host()
+        rng = self._world.rng("members", host.name)
+        caller = GroupCaller(self._world.net.rpc(host), group._gid, group._addresses, rng=rng)
+        reply = await caller.call(method, list(args), deadline_s=None, late_s=ATTEMPT_S)
+        if code_in(reply) is not Code.OK:
+            raise Refused(reason_in(reply))
+        return unpack_log_id(reply[1])
+
+    def _members_changed(self, group: SimGroup) -> None:
+        members = tuple(Member(peer, group._incarnations[peer]) for peer in group.names)
+        group._membership = Membership(members, level=group._membership.level)
+        for one in self._raft_groups():
+            one._controllers = self.store._addresses
+        if any(self._cuts):
+            self._cut(self._cuts)
 
     def sweep_from_here(self) -> None:
         """Tell `sim_cluster_sweep` that the test so far was preparation: it crashes only at points after the last such call.

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import permutations
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -15,7 +16,7 @@ from shardkv.config import ShardConfig
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import StoreError
-from shardkv.tools.cluster.cut_file import Cuts
+from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import HAND_OVER_S
 from shardkv.tools.harness.cluster import Cluster, State
@@ -77,7 +78,8 @@ class CrashableGroups(Cluster):
             its = group.peers[peer].node.status()
             voters = tuple(group.names.get(member.id, "") for member in its.membership.voters)
             indexes = its.commit, its.flushed.index, its.last.index
-            found[name] = Progress(its.role.name.lower(), its.term, *indexes, its.mode is Mode.RECOVERING, voters)
+            recovering, no_space = its.mode is Mode.RECOVERING, group.peers[peer].node.no_space
+            found[name] = Progress(its.role.name.lower(), its.term, *indexes, recovering, voters, no_space)
         return found
 
     async def _kill(self, name: str) -> None:
@@ -98,9 +100,13 @@ class CrashableGroups(Cluster):
         if peer in group.peers:  # also if a sweep has crashed and restarted it meanwhile
             kill(group, peer, STOPPED)
 
-    async def _power_cut(self, name: str) -> None:
-        kill(*self._find(name), POWER_CUT, powered=False)
+    async def _power_cut(self, *names: str) -> None:
+        for name in names:
+            kill(*self._find(name), POWER_CUT, powered=False)
         await trio.lowlevel.checkpoint()
+
+    async def _flush_now(self, gids: Sequence[int]) -> None:
+        """The timers of simulated peers cost no real time."""
 
     async def _start(self, name: str, limit_s: float) -> None:
         __tracebackhide__ = True
@@ -131,10 +137,25 @@ class CrashableGroups(Cluster):
         self._world.net.hosts[name].resume()
 
     def _cut(self, cuts: Cuts) -> None:
-        links, blocked = list(permutations(self.addresses(), 2)), self._world.net._blocked
-        blocked.mend(link for link in links if self._cuts.separate(*link))
-        blocked.cut(link for link in links if cuts.separate(*link))
+        net, delays = self._world.net, {link: cuts.delay_s(*link) for link in permutations(self.addresses(), 2)}
+        net._blocked.mend(link for link in delays if self._cuts.delay_s(*link) == inf)
+        net._blocked.cut(link for link, late_s in delays.items() if late_s == inf)
+        net._late_s = {link: late_s for link, late_s in delays.items() if 0 < late_s < inf}
         self._cuts = cuts
+
+    def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
+        for group in self._raft_groups():
+            before = group._disk_faults
+            group._disk_faults = {peer: faults[name] for peer, name in group.names.items() if name in faults}
+            for peer in group.peers:
+                if before.get(peer) != group._disk_faults.get(peer):
+                    group._apply_disk_faults(peer)
+        self._disk_faults = faults
+
+    def _watch_disk_error(self, name: str) -> Callable[[], bool]:
+        group, peer = self._find(name)
+        since = len(group._died)
+        return lambda: any(who == peer and isinstance(error, StoreError) for who, error in group._died[since:])
 
     def _reaches(self, one: str, other: str) -> bool:
         """The network may have cuts of its own."""

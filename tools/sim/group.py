@@ -46,6 +46,7 @@ from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
 from shardkv.raftlog.types import LEVEL, MAX_VOTERS, InitialState, LogId, Member, Membership
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.cluster.procedures.empty_peer import join_first, wait_for_disk
 from shardkv.tools.common.cuts import Hosts
 from shardkv.tools.harness.crash_points import STOPPED
@@ -191,6 +192,8 @@ class SimGroup:
         self._died: list[tuple[int, BaseException]] = []
         self._damaged: set[int] = set()
         """Peers whose `state/` was found damaged while they ran. They start with an empty one."""
+        self._disk_faults: dict[int, DiskFaults] = {}
+        """Those that a test has given its peers. They outlast a restart."""
         self._repaired: list[tuple[int, str]] = []
         """What peers found damaged on their disks when they started."""
 
@@ -321,6 +324,16 @@ class SimGroup:
         else:
             self._start_node(peer, host, hardware, machine)
 
+    def _apply_disk_faults(self, peer: int) -> None:
+        """Make the disk of a peer that is up behave as `_disk_faults` says."""
+        alive, faults, disk = self.peers[peer], self._disk_faults.get(peer, DiskFaults()), self._world._disk_conditions
+        if faults.delay_s:
+            disk = replace(disk, stall=1.0, stall_s=(faults.delay_s, faults.delay_s))
+        alive.log.conditions = alive.state.conditions = replace(disk, error=1.0) if faults.fails else disk
+        alive.node.no_space = faults.is_full
+        if alive.replica is not None:
+            alive.replica.on_shortage("short of space, only deletes are accepted: its disk is full" * faults.is_full)
+
     def _reads_by_lease(self, peer: int, config: RaftConfig) -> bool:
         return self._lease_reads != (peer in self._other_lease) and config == self._config
 
@@ -366,6 +379,8 @@ class SimGroup:
             scope = trio.CancelScope()
             self.peers[peer] = SimPeer(host, replica.node, machine, None, log, state, scope, died, replica=replica)
             self._unserved.add(peer)
+            if peer in self._disk_faults:
+                self._apply_disk_faults(peer)
 
         def make_service(replica: Replica, server: GroupServer) -> Service:
             alive = self.peers[peer]
@@ -437,6 +452,8 @@ class SimGroup:
         alive.tasks += [] if forming.disk_ids.formed else [forming.run]
         alive.tasks += [] if server is None else [server.watchers.run]
         self.peers[peer] = alive
+        if peer in self._disk_faults:
+            self._apply_disk_faults(peer)
         world._nursery.start_soon(self._run, alive)
         if self._service is not None:
             self._service(self, peer, alive)

@@ -230,6 +230,8 @@ class SimNetwork:
         self.conditions = conditions
         self.links: dict[tuple[str, str], NetConditions] = {}
         """Conditions of single links, by (source, target). All others have `conditions`."""
+        self._late_s: dict[tuple[str, str], float] = {}
+        """What `Cluster.slow_link` adds to the delay of single links."""
         self.hosts: dict[str, SimHost] = {}
         self.requests_total = 0
         self.bytes_total = 0
@@ -352,7 +354,7 @@ class SimNetwork:
             drawn += self.rng.uniform(*conditions.reorder_s)
         if reply and conditions.reply_reorder and self.rng.random() < conditions.reply_reorder:
             drawn += 0.2 + self.rng.uniform(0.0, self.rng.uniform(0.0, 2.0))
-        return drawn
+        return drawn + self._late_s.get((source, target), 0.0) if self._late_s else drawn
 
     def frame(self, source: str, target: str, *, reply: bool = False) -> tuple[float, bool]:
         """Draw the one-way delay of a request or reply, and whether it is lost. See `NetConditions.silent`."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import lru_cache, partial
 from math import inf
 from random import Random
@@ -217,7 +218,13 @@ class TcpNetwork(SimNetwork):
         self._bandwidths: dict[tuple[str, str], float] = {}
         """The bytes a second of the links that have a limit."""
         self._blocked = wire.net._blocked
-        wire.net._adjust = self._adjusted
+        wire.net._adjust = self._slowed
+
+    def _slowed(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
+        link = self._adjusted(source, target, usual)
+        if self._late_s and (late_s := self._late_s.get((source, target))):
+            return replace(link, latency_s=(link.latency_s[0] + late_s, link.latency_s[1] + late_s))
+        return link
 
     def _adjusted(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
         net = self.links.get(link := (source, target), self.conditions)

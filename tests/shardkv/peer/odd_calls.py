@@ -104,6 +104,7 @@ def examples(address: str) -> dict[int, list[list[Any]]]:
         Method.PEER_TRANSFER: [0],
         Method.PEER_FAILPOINTS: ["reply=off"],
         Method.PEER_COMPACT: [0, False],
+        Method.PEER_FLUSH: [],
         Method.PEER_REPLACE: [0, 2],
         Method.PEER_ADD: [1, 1],
         Method.PEER_REMOVE: [1],

@@ -65,7 +65,7 @@ async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) 
 @pytest.mark.parametrize("store", ["kvraft", "kvsrv"])
 async def test_no_method_shows_the_records_of_the_controllers(tmp_path: Path, store: str) -> None:
     for_all = {Method.PEER_INFO, Method.PEER_STATUS, Method.PEER_MEMBERS}
-    names = ("TRANSFER", "SHUTDOWN", "FAILPOINTS", "REPLACE", "VIEW", "ADD", "REMOVE", "COMPACT")
+    names = ("TRANSFER", "SHUTDOWN", "FAILPOINTS", "REPLACE", "VIEW", "ADD", "REMOVE", "COMPACT", "FLUSH")
     for_admins = {Method[f"PEER_{name}"] for name in names}
     async with running(tmp_path, replace(SMALL, store=store)) as cluster:
         for role, token in (await granted(cluster, Role.READ, Role.WRITE, Role.ADMIN)).items():

@@ -1,0 +1,60 @@
+"""The clients of the controllers that a test's cluster hands out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random, SystemRandom
+from typing import Any
+
+from shardkv.client.controller_caller import ControllerCaller
+from shardkv.ctrler.api import ControllerClient
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.tools.cluster.files.settings import Manifest
+from shardkv.tools.cluster.remote.peer_calls import network
+
+
+class _OneController(ControllerCaller):
+    """Calls the one controller that it was given, whatever it hears of other controllers or of a leader."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name not in ("addresses", "likely_leader") or name not in vars(self):
+            super().__setattr__(name, value)
+
+
+def client_of_one(rpc: RpcClient, address: str, rng: Random) -> ControllerClient:
+    """A client that sends each request to the controller at this address, and follows no redirect."""
+    client = ControllerClient(rpc, [address], rng)
+    client._group = _OneController(rpc, [address], rng=rng)
+    return client
+
+
+class ConnectsForEachCall(ControllerClient):
+    """A client that holds no connection between its calls, so it needs no `async with` and works in any event loop. It
+    remembers which controller has answered last, and asks that one first. With `only`, it asks only at that address."""
+
+    def __init__(self, manifest: Callable[[], Manifest], only: str | None = None) -> None:
+        super().__init__(TcpRpcClient(), manifest().controllers)  # which is never opened
+        self._manifest = manifest
+        self._only = only
+        self._leader: str | None = None
+        self._sent = 0
+
+    @property
+    def requests_sent(self) -> int:
+        """See `ControllerClient`."""
+        return self._sent
+
+    async def _call(self, *args: Any, **options: Any) -> Any:
+        manifest = self._manifest()  # the controllers may have changed
+        async with network(manifest.cluster, manifest.token) as rpc:
+            client = ControllerClient(rpc, manifest.controllers)
+            if self._only is not None:
+                client = client_of_one(rpc, self._only, SystemRandom())
+            elif self._leader is not None and self._leader in manifest.controllers:
+                client._group.likely_leader, client._group._has_chosen = self._leader, True
+            try:
+                return await client._call(*args, **options)
+            finally:
+                self._sent += rpc.requests_sent
+                self._leader = client._group.likely_leader if client._group._has_chosen else None
