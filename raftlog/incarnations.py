@@ -1,7 +1,26 @@
 """Which disk of a member may speak for it.
 
-A member keeps its number when its disk is replaced, and the new disk gets a higher *incarnation*
-(`shardkv.raftlog.membership`). The transport asks `refusal` before it passes a message to the Raft core.
+A member keeps its number when its disk is replaced. The leader appends an entry E that gives the member a higher
+*incarnation*, and the new disk is made when E is committed (`shardkv.raftlog.membership`). The old disk may still come
+back. The transport asks `refusal` before it passes a message to the Raft core.
+
+**The rules of this module**, for a peer that has E in its log:
+
+1. It ignores the *replies* of the old disk at once. So the old disk's votes and acknowledgements count neither for a
+   candidate nor for a leader that has E.
+2. It takes the *requests* of the old disk until it knows that E is committed. If the replacement has failed, the old
+   disk may be the next leader, and only that leader can remove E from this log.
+3. If it is the old disk itself, it does not campaign (`CoreState.superseded`).
+
+**Why rule 2 is safe.** Two disks of one member exist only if the leader that appended E has committed it, in its term T.
+By rule 1, a majority Q *without this member* has E. The old disk must not win an election after T. By rule 3 it campaigns
+only with a log that lacks E, because incarnations never fall along a log. Each majority that it could ask has a member
+of Q. That member refuses, as for any candidate that lacks a committed entry (section 5.4.1). Requests of terms before T are
+outdated for all of Q. So the old disk neither leads after T, nor commits anything after E. If E is not committed in T, no
+second disk is made, and the old one is an ordinary peer, some of whose replies are lost.
+
+Rule 2 needs both others. Without rule 1 or rule 3, both disks can vote in one term, and elect two leaders. Programs before
+0.9.0 lack rule 3. So rule 2 holds only for a sender that says in its handshake that it has rule 3 (`Sender.yields`).
 """
 
 from __future__ import annotations
@@ -16,6 +35,8 @@ class Sender(NamedTuple):
 
     id: PeerId
     incarnation: int
+    yields: bool = False
+    """Its program does not campaign with a disk whose log names a later incarnation of the same member."""
 
 
 def refusal(committed: Membership, latest: Membership, sender: Sender, *, request: bool, first: int = 0) -> str:
@@ -30,6 +51,8 @@ def refusal(committed: Membership, latest: Membership, sender: Sender, *, reques
     agreed, added = committed.incarnation_of(sender.id), latest.addition_of(sender.id)
     if not latest.voters:
         lowest = first
+    elif request and sender.yields:
+        lowest = agreed or 0
     elif agreed is None and not (added and added.disk):  # a disk is admitted only after its learner is committed
         lowest = 0
     else:

@@ -47,8 +47,8 @@ Why this is enough: let R be the lost peer, T the leader's term, and Q the major
 * *No vote of R counts twice.* A peer that R has voted for asked before E existed, so it does not have E. It needs a
   vote from a member of Q to win. This member no longer votes in terms before T. In T and later it refuses every
   peer without E.
-* *The old disk is refused if it comes back.* Members accept messages from the incarnation in their membership or from
-  a later one, never from an earlier one. Every majority has a member of Q.
+* *The old disk can do no harm if it comes back.* Every majority has a member of Q, which neither counts the old disk's
+  replies nor votes for it (`shardkv.raftlog.incarnations`).
 
 The entry alone would be enough. The replacement is `recovering` until it has E so that a mistake in the order does no
 harm. A group of one or two peers, or one that has lost its majority, cannot replace a peer in this way.

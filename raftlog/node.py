@@ -248,7 +248,7 @@ class Node:
         self.transport = transport
         transport.on_broken = lambda peer: self._end_idle()
         transport.on_unreachable, transport.on_moving = self._unreachable, self._moving
-        self.incarnation = incarnation
+        self.incarnation = core.state.incarnation = incarnation
         self.clock = clock
         self.wall_ms = wall_ms
         self._group_clock = self._start_clock()

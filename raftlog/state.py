@@ -474,6 +474,9 @@ class CoreState:
     uses_lease = True
     """Whether this peer may answer reads by a lease when it leads. The node sets it once, before any input."""
 
+    incarnation: int | None = None
+    """The incarnation of this peer's disk. The node sets it once, before any input."""
+
     def __init__(self, me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> None:
         hard = initial.hard
         self.me = me
@@ -584,9 +587,14 @@ class CoreState:
         return self.mode is Mode.VOTER and not self.stalled and not self.slow and self.installing is None
 
     @property
+    def superseded(self) -> bool:
+        """Whether the log gives this member a later disk than this one (rule 3 of `shardkv.raftlog.incarnations`)."""
+        return self.incarnation is not None and (self.log.membership.incarnation_of(self.me) or 0) > self.incarnation
+
+    @property
     def electable(self) -> bool:
         """May vote and campaign."""
-        return self.may_vote and self.me in self.log.membership.voting
+        return self.may_vote and self.me in self.log.membership.voting and not self.superseded
 
     @property
     def may_lead(self) -> bool:

@@ -34,8 +34,10 @@ from shardkv.raftlog.messages import Message
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
 MAGIC = b"SKVR"
-PROTOCOLS = (5, 5)
+PROTOCOLS = (5, 6)
 """The lowest and the highest version that this program speaks. Tokens need 4, and idle groups 5."""
+YIELDING_PROTOCOL = 6
+"""A peer that offers this version promises `shardkv.raftlog.incarnations.Sender.yields`. The frames are those of 5."""
 MAX_FRAME_BYTES = 8 << 20
 """The longest frame, in bytes without its length. The largest append and the largest page fit in."""
 MAX_HANDSHAKE_BYTES = 512

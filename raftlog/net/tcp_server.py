@@ -36,6 +36,7 @@ from shardkv.raftlog.net.client_connection import (
 )
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
+    YIELDING_PROTOCOL,
     Answer,
     Deframer,
     FrameError,
@@ -98,7 +99,7 @@ class _Pass:
 
 
 def _sender(hello: Hello) -> Sender:
-    return Sender(hello.sender, hello.incarnation)
+    return Sender(hello.sender, hello.incarnation, yields=hello.protocol >= YIELDING_PROTOCOL)
 
 
 class TcpServer:

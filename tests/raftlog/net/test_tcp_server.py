@@ -19,7 +19,8 @@ import trio.testing
 from shardkv.client.api import make_group_client
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.messages import Heartbeat
+from shardkv.raftlog.incarnations import refusal
+from shardkv.raftlog.messages import AppendReply, Heartbeat, VoteReply
 from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request, TooLong, WrongServer
@@ -44,6 +45,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Stream
+from shardkv.raftlog.types import Member, Membership
 from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld, refusal_by
 from tests.support.waiting import eventually
 
@@ -153,6 +155,33 @@ async def test_a_peer_that_lost_its_place_in_the_membership_is_cut_off() -> None
         await ended(peer)
         await told(world, "no member")
         assert not inbox.envelopes
+
+
+async def test_an_old_disk_that_speaks_version_6_may_ask_but_not_reply_while_its_replacement_is_open(monkeypatch):
+    before, after = (Membership((Member(1, INCARNATION + step),)) for step in (0, 1))
+    inbox, beat = Inbox(), Heartbeat(2, 1, 1)
+    server = TcpServer(
+        CLUSTER,
+        GID,
+        PEER.to,
+        Requests(),
+        inbox,
+        lambda sender, request: refusal(before, after, sender, request=request),
+    )
+    with trio.fail_after(LIMIT_S):
+        async with trio.open_nursery() as nursery:
+            address = await nursery.start(server.serve, ("127.0.0.1", 0))
+            stream, _ = await tcp_link.dial(address, PEER)
+            async with stream:
+                messages = [VoteReply(2, True), AppendReply(2, 5), beat]
+                await stream.send_all(b"".join(encode_batch([encode_message_bytes(one) for one in messages])))
+                while not inbox.envelopes:
+                    await trio.lowlevel.checkpoint()
+            assert [envelope.message for envelope in inbox.envelopes] == [beat]
+            monkeypatch.setattr("shardkv.raftlog.net.frames.PROTOCOLS", (5, 5))
+            with pytest.raises(tcp_link.HandshakeRefused, match="the membership says"):
+                await tcp_link.dial(address, PEER)
+            nursery.cancel_scope.cancel()
 
 
 async def test_a_peer_is_checked_again_only_when_the_members_have_changed() -> None:
