@@ -137,10 +137,18 @@ def _append(state: CoreState, leader: Leader, proposals: Sequence[Proposal]) -> 
 
 def replicate(state: CoreState, leader: Leader, now: float) -> None:
     """Send each peer the entries that it may get now. Peers that need the same entries share one message, which is
-    encoded once."""
+    encoded once.
+
+    A learner gets nothing before the first entry of this term is committed. Otherwise it could be the only running peer
+    with an entry of this term. A candidate that holds the learner's uncommitted promotion would then need its vote in vain,
+    and the learner itself does not campaign. Holding entries back is safe: it looks like a slow network, and a learner
+    counts for no majority.
+    """
     last = state.log.last.index
     shared: dict[int, AppendEntries] = {}
     for peer, progress in sorted(leader.progress.items()):
+        if state.commit < leader.term_start and not state.membership.is_voter(peer):
+            continue
         while progress.next <= last and _may_send(state, progress):
             if progress.next <= state.log.base.index:
                 _send_older(state, peer, progress)
@@ -294,7 +302,11 @@ def on_snapshot_reply(state: CoreState, leader: Leader, sender: PeerId, message:
 
 def _heard(state: CoreState, leader: Leader, progress: Progress, context: int, counts: bool, now: float) -> None:
     progress.heard = now
-    progress.counts = counts and not progress.release_at
+    counted, progress.counts = progress.counts, counts and not progress.release_at
+    if progress.counts and not counted:
+        # What it acknowledged while it did not count may complete a majority, and it will not say so again. This is safe
+        # because the next acknowledgement of any other peer would count the same `match`.
+        maybe_commit(state, leader)
     if context > progress.context:
         progress.context = context
         progress.lease_from = leader.context_sent.get(context, progress.lease_from)

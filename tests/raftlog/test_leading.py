@@ -597,3 +597,18 @@ def test_a_transfer_to_a_peer_that_is_gone_only_runs_out():
     lone.settle()
     lone.beats(1, 2)
     assert lone.propose() == LogId(2, 4)
+
+
+def test_what_a_peer_acknowledged_while_it_healed_is_committed_as_soon_as_it_counts():
+    lone = Lone().elected()
+    lone.ack(1, counts=False)
+    assert lone.state.commit < lone.last
+    lone.answer(1, counts=True)
+    assert lone.state.commit == lone.last
+
+
+def test_a_learner_gets_no_entry_before_the_first_one_of_the_term_is_committed():
+    lone = Lone(3, 1).elected()
+    assert lone.told(AppendEntries) == [1, 2]
+    lone.ack(1)
+    assert lone.told(AppendEntries) == [3]
