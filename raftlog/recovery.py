@@ -278,7 +278,7 @@ def repair(txn: WriteTxn, applied: Base | None, alone: bool) -> list[str]:
         if not found.bad:
             notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
         hard = _owing(hard, found)
-        _not_alone(found, base, last, alone, owner_of(txn))
+        _not_alone(found, base, alone, owner_of(txn))
     _write(txn, base, last, replace(hard, commit=max(base[0].index, min(hard.commit, last.index)), log_end=last))
     return notes
 
@@ -401,16 +401,22 @@ def _owing(hard: HardState, found: _Entries) -> HardState:
     return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
 
 
-def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool, incarnation: int | None) -> None:
-    """Entries behind the damage count too: the members may have changed since, and the settings need not say so."""
-    kept = latest = base[1]
+def _not_alone(found: _Entries, base: Base, alone: bool, owner: tuple[int, int] | None) -> None:
+    """Refuse to cut the log of a group's only voter, since nobody could send it the entries again. `owner` is the peer and
+    the incarnation of this disk, if its stamp can be read.
+
+    The last readable membership decides, also if it lies behind the damage. Cutting any other log is as safe as usual:
+    whatever members the rest names, the peer neither votes nor leads until it has all lost positions again.
+    """
+    latest = base[1]
     for index, entry in found.good.items():
         if index > base[0].index and entry.kind is EntryKind.MEMBERSHIP:
             latest = unpack_membership(loads(entry.data))
-            kept = latest if index <= last.index else kept
-    voters = [voter.incarnation for voter in latest.voters]
-    is_only_voter = len(latest.peers) == 1 if incarnation is None else voters == [incarnation]
-    if is_only_voter or len(kept.peers) == 1 or (alone and not kept.peers and len(voters) < 2):
+    if owner is not None and latest.voters:
+        is_only_voter = latest.voters == (owner,)
+    else:
+        is_only_voter = len(latest.peers) == 1 or (alone and len(latest.voters) < 2)
+    if is_only_voter:
         raise CorruptLog(
             f"{found.bad[0] if found.bad else 'the end of the log is missing'}; no other peer has these entries"
         )

@@ -400,7 +400,7 @@ def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
         number += 1
         row = [record.time_ms, record.boot, record.name, record.term, record.peer]
         if owner is not None:
-            row.append(owner)
+            row.append(owner[1])  # its incarnation
         txn.put("journal", index_key(number), dumps(row), append=True)
     if number > JOURNAL_MAX:
         txn.delete_range("journal", index_key(1), index_key(number - JOURNAL_MAX + 1))

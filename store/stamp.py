@@ -79,13 +79,16 @@ def raise_stamp(txn: WriteTxn, version: int) -> None:
         txn.put("meta", KEY, cbor2.dumps([version, *row[1:]]))
 
 
-def owner_of(txn: ReadTxn) -> int | None:
-    """The incarnation in the stamp; None if the stamp cannot be read."""
+def owner_of(txn: ReadTxn) -> tuple[int, int] | None:
+    """Return the peer's number and incarnation in the stamp; None if the stamp cannot be read."""
     try:
         payload = txn.get("meta", KEY)
     except CorruptRecord:
         return None
-    return None if payload is None else int(_decoded(payload)[7])
+    if payload is None:
+        return None
+    peer, incarnation = _decoded(payload)[6:8]
+    return int(peer), int(incarnation)
 
 
 _TYPES = (int, str, int, str, bytes, int, int, int)

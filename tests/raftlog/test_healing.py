@@ -14,6 +14,8 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     HardStateLost,
     StateLost,
+    append_entries,
+    bootstrap_entry,
     index_key,
     read_journal,
     write_applied,
@@ -242,6 +244,25 @@ def test_the_only_voter_does_not_cut_its_log_but_its_learner_does(is_voter: bool
             disk.recover()
     else:
         assert last(disk.recover()) == 7
+
+
+@pytest.mark.parametrize("owner", [(0, 7), (0, 70), (1, 7), (2, 9)])
+@pytest.mark.parametrize("grown", [False, True])
+def test_only_the_disk_that_the_last_readable_members_leave_alone_refuses_to_heal(owner, grown) -> None:
+    """The group began with peer 0 alone. Its growth is behind the damage, and may be unreadable too."""
+    disk = Disk(applied=0, members=Membership((Member(0, 7),)))
+    with disk.writing() as txn:
+        write_stamp(txn, Stamp("log", bytes(16), 1, *owner))
+        if grown:
+            txn.delete_range("entries", index_key(10), None)
+            append_entries(txn, [bootstrap_entry(MEMBERS)._replace(id=LogId(4, 10))])
+    disk.log.corrupt("entries", index_key(2))
+    if owner == (0, 7) and not grown:
+        with pytest.raises(CorruptLog, match="no other peer has these entries"):
+            disk.recover()
+    else:
+        initial = disk.recover()
+        assert (last(initial), initial.hard.mode, initial.hard.recover_to) == (1, Mode.RECOVERING, LogId(4, 10))
 
 
 def test_members_on_the_disk_count_more_than_the_settings() -> None:
