@@ -59,4 +59,14 @@ MEMBERS = (
         "a learner's new disk gets the incarnation of its earlier one, so both can vote",
         (Edit("shardkv.raftlog.member_rules", "old.incarnation + 1", "old.incarnation"),),
     ),
+    Mutant(
+        "failed-replacement-shuts-out-the-leader",
+        "an uncommitted replacement makes a peer refuse the only leader that could remove that entry",
+        (Edit("shardkv.raftlog.incarnations", "elif request and sender.yields:", "elif False:"),),
+    ),
+    Mutant(
+        "healed-peer-is-not-counted",
+        "what a peer acknowledged while it healed commits nothing when it counts again",
+        (Edit("shardkv.raftlog.leadership", "if progress.counts and not counted:", "if False:"),),
+    ),
 )

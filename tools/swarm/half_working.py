@@ -223,8 +223,13 @@ async def play_half_working(world: SimWorld, what: str) -> None:
     """Play a drill, in a world whose network is reliable. Raises `ProgressBroken`, and what has ended a peer."""
     drills = ANYWHERE | OVER_TCP
     drill, limits = drills[what]
+    await play_on_a_stage(world, FIRST_GID + list(drills).index(what), what, drill, limits)
+
+
+async def play_on_a_stage(world: SimWorld, gid: int, what: str, drill: Drill, limits: NodeLimits) -> None:
+    """Start a group with fast disks, play the drill `what` on it, and end the group."""
     disks, world._disk_conditions = world._disk_conditions, DiskConditions()
-    stage = Stage(world, FIRST_GID + list(drills).index(what), world.rng(what), limits)
+    stage = Stage(world, gid, world.rng(what), limits)
     stage.group.start()
     await drill(stage)
     for _, error in stage.group._died:

@@ -14,6 +14,7 @@ import trio
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.swarm import (
     bad_moments,
+    comebacks,
     downtime,
     everyday,
     half_working,
@@ -179,6 +180,13 @@ def _member_race(calm: Calm) -> Steps:
         calm.nemesis.happened(member_race.PHASE)
 
 
+def _comebacks(calm: Calm) -> Steps:
+    world = calm.nemesis.world
+    for what in comebacks.comebacks_of(calm.nemesis.shape):
+        yield f"a majority serves when {what}", partial(_alone, world, partial(comebacks.play_comeback, world, what))
+        calm.nemesis.happened(what)
+
+
 PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _drill,
     _downtime,
@@ -193,6 +201,7 @@ PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _live_move,
     _two_operators,
     _member_race,
+    _comebacks,
 )
 """In this order."""
 
