@@ -335,6 +335,23 @@ def test_a_recovery_is_due_until_the_group_has_left_and_its_peers_must_stay_off(
     assert status(peers, {0: 1, 1: 1, 2: 1}).code == 0
 
 
+@pytest.mark.parametrize(
+    ("gid", "size", "recovering", "advice"),
+    [(1, 2, [1], "shardkv recover 1"), (1, 3, [1, 2], "shardkv recover 1"), (0, 2, [1], "ctrl renew"), (1, 3, [1], "")],
+)
+def test_recovering_voters_that_block_every_election_are_named_with_a_way_out(status, gid, size, recovering, advice):
+    sizes = {0: 1, 1: 1, gid: size}
+    peers = Peers({one: list(range(count)) for one, count in sizes.items()})
+    for peer in range(size):
+        peers.said[gid, peer] |= {"role": "follower", "leader": None}
+    for peer in recovering:
+        peers.said[gid, peer]["mode"] = "recovering"
+    told = status(peers, sizes)
+    names = " and ".join(f"server-{gid}-{peer}" for peer in recovering)
+    assert told.code == 1 and advice in told.text
+    assert (f"waiting does not help: {names} lost log entries" in told.text) == bool(advice)
+
+
 def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
     peers = Peers(THREE)
     peers.repairs = [["rebuild", 0, 1, [1], ""]]

@@ -16,7 +16,7 @@ from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.raftlog.storage import LOG_TABLES, read_hard, state_tables, write_hard
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
 from tests.support.disks import FIRST, SECOND, in_force, posted
@@ -48,6 +48,19 @@ def test_a_disk_copied_over_another_peers_is_found(tmp_path: Path) -> None:
     assert code == 1 and "COPIES: " in out
     standings = [json.loads(line) for line in run("diff", "--merge", "--json", tmp_path)[1].splitlines()]
     assert max(len(one["by"]) for one in standings if "merge" in one) == 2, "two copies are one voter"
+
+
+@pytest.mark.parametrize("recovering", [1, 2])
+def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: Path, recovering: int) -> None:
+    peers = [Made(peer, LOG[:-1] if peer < recovering else LOG, 8).write(tmp_path) for peer in range(3)]
+    for directory in peers[:recovering]:
+        log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
+        with log.write() as txn:
+            write_hard(txn, replace(read_hard(txn), mode=Mode.RECOVERING, recover_to=LOG[-1].id, highest=LOG[-1].id))
+        log.close()
+    out = run(tmp_path)[1]
+    is_blocked = "waiting does not help: server-1-0 and server-1-1 lost log entries" in out
+    assert is_blocked == ("shardkv recover 1" in out) == (recovering == 2)
 
 
 def test_peers_of_two_clusters_are_told_apart(tmp_path: Path) -> None:

@@ -62,6 +62,13 @@ class GroupHealth:
         """Whether no majority answers, and not because of a refusal."""
         return not self.refused and not _is_majority(running(self.rows), self.voters)
 
+    @property
+    def blocking(self) -> list[str]:
+        """The names of the recovering voters, if the others are too few to elect the leader that would heal them."""
+        rows = [row for row in running(self.members) if row["peer"] in self.voters and row["mode"] == "recovering"]
+        is_stuck = self.leader is None and failures_survived(len(self.voters), len(self.voters) - len(rows)) < 0
+        return [row["name"] for row in rows] if is_stuck else []
+
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
         """How many more voters may fail before the group has no working majority; below 0 if it has none. With `stopped`
         or `removed`: the same after that peer has stopped, or has left the group."""

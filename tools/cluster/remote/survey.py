@@ -26,7 +26,7 @@ from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group
 from shardkv.tools.cluster.remote.peer_calls import PROBE_S, running, state_word
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_S, Told, told_by
-from shardkv.tools.cluster.remote.unfinished import Situation, Step, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, Step, gid_in, unfinished
 from shardkv.tools.common.recovery_text import BegunRecovery
 
 AGAIN_S = 0.1
@@ -161,6 +161,7 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
     given_up = told.retired | (claim - told.members if told.num else set())
     down = frozenset(gid for gid, group in groups.items() if group.is_down)
     dead = {gid for gid in down if any(row["state"] == "dead" for row in groups[gid].rows)}
+    blocking = frozenset(name for group in groups.values() for name in group.blocking)
     returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
     empty = [row for row in health.rows if row["state"] == "empty"]
     returned |= {row["address"]: row["name"] for row in (*answering, *empty) if row["gid"] in given_up}
@@ -171,7 +172,8 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
         groups=frozenset(groups),
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
         stopped=frozenset(dead - told.down - told.retired - told.left_out),
-        down=told.down & down if told.local else down,
+        down=(told.down & down if told.local else down) | set(map(gid_in, blocking)),
+        blocking=blocking,
         controllers={row["name"]: row["address"] for row in groups[0].members},
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),

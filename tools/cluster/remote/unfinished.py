@@ -53,6 +53,8 @@ class Situation:
     """The groups that `shardkv up` would start."""
     down: frozenset[int] = frozenset()
     """Those without a majority, perhaps for good."""
+    blocking: frozenset[str] = frozenset()
+    """The recovering voters of groups whose other voters are no majority. These groups are `down` for good."""
     controllers: Mapping[str, str] = field(default_factory=dict)
     """Their addresses, by name."""
     unstarted: Sequence[int] = ()
@@ -173,12 +175,14 @@ def _first_start(now: Situation) -> Step | None:
 
 def _renewal(now: Situation) -> Step:
     """A survivor keeps its address. By that, old machines that come back, and clients, find the new controllers."""
-    text = "the controllers have no majority. If their peers can start from their own disks, start them. "
+    blocked = _blocked(now, 0)
+    text = blocked or "the controllers have no majority. If their peers can start from their own disks, start them"
+    text += ". "
     if not now.local:
         how = "`--found group` and the --incarnations that it prints" if now.empty else "`serve --new`"
         text += f"After `ctrl renew`, start the new ones with {how}. "
         text += "If peers were exchanged, this cluster.toml may be old: take the newest. " * (not now.running)
-    text += "If most are lost for good, make new ones"
+    text += "Make new ones" if blocked else "If most are lost for good, make new ones"
     if now.local:
         return Step("renew", text, [command("shardkv ctrl renew", dir=now.folder)], is_due=False)
     at_hand = {*now.running, *now.on_disk, *now.empty}
@@ -209,8 +213,10 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
             "shardkv recover", *begun.lost, from_=copies, empty=begun.empty, to=list(begun.targets), dir=now.folder
         )
         return Step("recover", ". ".join(texts), [*_stops(now, lost), again])
-    if lost - waiting:
-        texts.append(f"{_named(lost - waiting)}: no majority. If the peers can start from their own disks, start them")
+    blocked = {gid: why for gid in sorted(lost - waiting) if (why := _blocked(now, gid))}
+    texts += blocked.values()
+    if unsure := lost - waiting - set(blocked):
+        texts.append(f"{_named(unsure)}: no majority. If the peers can start from their own disks, start them")
     survivors = _peers_of(lost, {*now.running, *now.on_disk})
     sources: list[Word] = [now.on_disk.get(name) or (now.folder or Path()) / name for name in survivors]
     if elsewhere := [name for name in survivors if name not in now.on_disk]:
@@ -219,7 +225,7 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
     if lost - {gid_in(name) for name in survivors}:
         sources.append("SURVIVOR_OR_BACKUP")
     commands, target = [*_stops(now, lost), *cancels], None
-    texts.append("Recover the shards" if lost == waiting else "If most are lost for good, recover the shards")
+    texts.append("If most are lost for good, recover the shards" if unsure else "Recover the shards")
     if not now.members - lost:
         target, more = _target(now)
         commands += more
@@ -229,6 +235,16 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
             texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
     commands.append(command("shardkv recover", *sorted(lost), from_=sources, to=target, dir=now.folder))
     return Step("recover", ". ".join(texts), commands, is_due=bool(waiting))
+
+
+def _blocked(now: Situation, gid: int) -> str:
+    """Explain why recovering voters keep this group from electing a leader; "" if they do not."""
+    if not (names := _peers_of({gid}, set(now.blocking))):
+        return ""
+    return (
+        f"{_named([gid])} can elect no leader, and waiting does not help: {' and '.join(names)} lost log entries and may "
+        "not vote until a leader has sent them again, but the other voters are no majority"
+    )
 
 
 def _target(now: Situation) -> tuple[int, list[str]]:

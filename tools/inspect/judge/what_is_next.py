@@ -28,11 +28,13 @@ def what_is_next(
     usable = [disk for disk in ours if not disk.damage and str(disk.place) not in refused]
     running = {str(disk.place): disk.owner for disk in usable if disk.owner and disk.facts and disk.facts.running}
     old_controllers = any(one.kind == "old-group" and one.place == "group 0" for one in found)
+    blocking = frozenset(_blocking(members))
     now = Situation(
         has_a_past=old_controllers,
         members=frozenset(members.groups.keys() - {0}),
         groups=frozenset(members.groups),
-        down=_without_a_majority(members, found),
+        down=_without_a_majority(members, found) | set(map(gid_in, blocking)),
+        blocking=blocking,
         running=frozenset(owner.name for owner in running.values()),
         on_disk={disk.owner.name: disk.place for disk in usable if disk.owner and disk.place.is_dir()},
     )
@@ -90,6 +92,14 @@ def _without_a_majority(members: Members, found: Sequence[Finding]) -> frozenset
     stateless = {one.place for one in found if one.kind == "no-state"}
     down = {gid for gid in gids if 2 * gids.count(gid) >= (groups[gid].size if gid in groups else 0)}
     return frozenset(down | {gid for gid, group in groups.items() if group.place in stateless})
+
+
+def _blocking(members: Members) -> Iterator[str]:
+    """Yield the names of the recovering voters of each group whose other voters are no majority."""
+    for group in members.groups.values():
+        logs = [log for log in group.logs if log.facts.mode == "recovering" and not group.learns(log.shape.peer)]
+        if group.size and group.leave_no_majority(logs):
+            yield from (log.disk.owner.name for log in logs if log.disk.owner)
 
 
 def _not_served(now: Situation, members: Members, known: InForce | None) -> Iterator[Finding]:
