@@ -113,7 +113,6 @@ class CrashableGroups(Cluster):
         group, peer = self._find(name)
         if peer in group.peers:
             raise ClusterError(f"{name} runs already")
-        self._faults.tell(self._copies.changed())
         try:
             group.start(peer)
         except StoreError as error:

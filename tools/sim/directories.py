@@ -79,7 +79,9 @@ class Copies:
         self._id = cluster_id(world)
         self._folder = folder
         self._marks: dict[Path, list[tuple[int, int]]] = {}
-        world._faults.checks.append(self.changed)
+        world._changed_copies = self.changed
+        if world._faults.strict:  # the same test runs on real peers, where the change has an effect without a start
+            world._faults.checks.append(self.changed)
 
     def write(self, groups: Sequence[SimGroup], *, whole: bool = False) -> Path:
         """A new directory with their disks. If they are the `whole` cluster, it lists them, so that a lost one is missed."""
@@ -99,10 +101,10 @@ class Copies:
         with for_real():
             return _Copy(**{**vars(open_peer(self.write(groups) / name)), "running": running})
 
-    def changed(self) -> list[str]:
-        """A line for each copy whose log or state the test has changed or deleted since the last call."""
+    def changed(self, name: str | None = None) -> list[str]:
+        """Describe, once, each copy whose log or state the test has changed or deleted: of one peer, or of all."""
         with for_real():
-            places = [place for place, marks in self._marks.items() if _marks(place) != marks]
+            places = [at for at, marks in self._marks.items() if name in (None, at.name) and _marks(at) != marks]
         for place in places:
             del self._marks[place]
         way = "which has no effect on the simulated peer: use `cluster.wipe` or `cluster.damage`"

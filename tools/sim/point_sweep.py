@@ -116,6 +116,8 @@ class Run:
 
     def _restart(self, group: SimGroup) -> None:
         if (peers := self.still_down()) and not group._world._nursery.cancel_scope.cancel_called:
+            for peer in peers:  # this start is not the test's, so a changed copy of the disk is no mistake
+                group._world._changed_copies(group.names[peer])
             group.start(*peers)
 
     def missed(self) -> str:

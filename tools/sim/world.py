@@ -82,6 +82,8 @@ class SimWorld:
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""
         self._faults = FaultLog()
+        self._changed_copies: Callable[[str], list[str]] = lambda name: []
+        """Describes, once, each copy of a peer's disk that the test has changed. Starting that peer is then a mistake."""
         self._has_patient_client = False
         nursery.start_soon(self.net.pump)
 
@@ -145,6 +147,7 @@ class SimWorld:
     @contextmanager
     def _start_of(self, name: str) -> Iterator[None]:
         """Around the start of a peer, which a crash at one of its points may end (`shardkv.tools.sim.points`)."""
+        self._faults.tell(self._changed_copies(name))
         before, self._starting = self._starting, name
         try:
             yield

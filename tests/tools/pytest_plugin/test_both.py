@@ -157,6 +157,7 @@ async def mistakes(world):
 def test_sim(shardkv_sim):
     async def body(world):
         cluster = await mistakes(world)
+        await cluster.start("server-1-0")
         cluster.crash_at("server-1-0", "reply")
         world.net.isolate("server1-0")
         await cluster.controller_client().query()
@@ -183,8 +184,8 @@ async def test_waits(world):
 def test_the_older_fixtures_warn(tmp_path):
     said = suite(tmp_path, HEAD + OLDER, "-W", "always", others=True)
     assert "2 failed, 2 passed" in said, said
-    for text in ("has changed a copy of the disk of server-1-0", "has reached the isolated server-0-0"):
-        assert said.count(text) == 2, said
+    assert re.search(r"::test_sim\n.*::test_world\n.*has changed a copy of the disk of server-1-0", said), said
+    assert said.count("has reached the isolated server-0-0") == 2, said
     for text in ("crash_at() had no effect", "no host is called 'server1-0'", "deleted folder of the host server-1-0"):
         assert text in said
     found = reports(said)
