@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+import gc
 import json
 import sys
 from collections import Counter
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any
@@ -45,6 +47,10 @@ class Snapshot(ModuleState):
         package = str(module).partition(".")[0]
         return package not in sys.stdlib_module_names and package not in TOOLS
 
+    def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:
+        """A proxy, such as Flask's `request`, is not asked for attributes: that would run its code."""
+        return (type(thing), gc.get_referents(thing)) if hasattr(type(thing), "__getattr__") else super()._parts(thing)
+
     def _walk(self, roots: Iterable[Any]) -> Iterator[tuple[int, int]]:
         """Yield the id of each object that these reach, with a hash of what it holds directly."""
         waiting = list(roots)
@@ -53,7 +59,7 @@ class Snapshot(ModuleState):
             if id(thing := waiting.pop()) not in seen and id(thing) not in self._unchanged:
                 seen[id(thing)] = thing
                 mark, inside = self._parts(thing)
-                parts = list(inside)
+                parts = list(islice(inside, MOST_COMPARED))
                 waiting += [part for part in parts if type(part) not in ATOMS]
                 yield id(thing), hash((mark, *(part if type(part) in ATOMS else id(part) for part in parts)))
                 yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
@@ -62,7 +68,7 @@ class Snapshot(ModuleState):
         """Whether a returning function uses an object that was created or changed between the two snapshots."""
         code = frame.f_code
         named = [frame.f_globals.get(name) for name in code.co_names]
-        if is_installed(code.co_filename) and any(isinstance(thing, dict) for thing in named):
+        if is_installed(code.co_filename) and any(issubclass(type(thing), dict) for thing in named):
             return True  # the variables of a library's modules are in no snapshot
         closures = [function for function in self._functions if function.__code__ is code]
         with for_real():
