@@ -37,6 +37,10 @@ def main() -> None:
             began_s, summary = cpu_s(), sweep(partial(save, 4000), folder=where, runs=200)
             rate = int(re.findall(r"(\d+) disk", summary)[0]) / (cpu_s() - began_s)
             print(f"{'with' if where else 'without'} a folder: {rate:.0f} states per CPU second")
+        for kind in ("kill", "interrupt", "disk-full"):
+            began_s, summary = cpu_s(), sweep(partial(append, 50), folder=folder, kinds=kind, runs=50)
+            rate = int(re.findall(r"(\d+) (?:disk|runs)", summary)[0]) / (cpu_s() - began_s)
+            print(f"{kind}: {rate:.0f} states per CPU second")
         for count in (500, 5000):
             tracemalloc.start()
             sweep(partial(append, count), folder=folder, runs=10)

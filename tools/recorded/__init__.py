@@ -1,7 +1,11 @@
-"""`check_crashes`, and its engine for `folder=`: record a real process once, and check each disk state in a new fork.
+"""`check_crashes`, and its engine for `folder=`: record a real process, and check each disk state in a new fork.
 
 entry      `check_crashes`. Without a folder it calls `simnet.one_call`.
-trial      one call: its steps, guards and report
+report     tries each kind of fault, and writes the summary and the report
+sweeps     the search of each kind: states from one recording, or a new run for each fault
+trial      records the user's functions and checks states, with the guards against wrong tests
+injector   sends SIGINT or fails a call, in one run
+seccomp    lets the test answer the file calls of a fork
 replay     plays a recording into the disk of `simnet`, which lists the states
 watcher    reads a trace, with the recorder of `powercut`
 forks      runs a function in a fork, with or without strace

@@ -6,15 +6,17 @@ import asyncio
 import os
 import shutil
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from shardkv.tools.common.fault_names import name_in
 from shardkv.tools.recorded.folder import borrowed
 from shardkv.tools.recorded.forks import Forks
 from shardkv.tools.recorded.functions import NeedsAsyncio, refusal, requires
+from shardkv.tools.recorded.report import KINDS, judge
 from shardkv.tools.recorded.trial import Trial
 from shardkv.tools.simnet.base.current import playing
 from shardkv.tools.simnet.one_call import check_in_process
@@ -29,32 +31,39 @@ def check_crashes(
     check: Callable[[bool, list[Any]], object] | Callable[[bool], object] | Callable[[], object],
     setup: Callable[[], object] | None = None,
     folder: str | os.PathLike[str] | None = None,
+    kinds: Sequence[str] = ("crash",),
     recover: Callable[[], object] | None = None,
     runs: int = RUNS,
     strict: bool = True,
     timeout_s: float = TIMEOUT_S,
 ) -> str:
-    """Cut the power at each file call of `action` and after it has returned, and check each disk state that can be left.
+    """Inject a fault at each file call of `action`, and check each state that its files can be left in.
 
-    `setup` runs first. It is never crashed, and all that it writes is durable.
+    `kinds` chooses the faults. "crash", the default, cuts the power, also after the action has returned. "kill" ends the
+    process, and loses no finished write. "interrupt" sends SIGINT, as Ctrl-C does. "disk-full" makes writes, creates,
+    `mkdir` and `fsync` fail with `ENOSPC`, and cuts writes short. All but "crash" need `folder`. The last two run `setup`
+    and `action` again for each fault.
 
-    `check` runs after the power cut, and is never crashed. Its first argument, if it takes one, says whether `action`
-    had returned. It fails by raising an exception, or by returning `False`. Results other than `None` and booleans are a
-    `TypeError`. All functions may be async.
+    `setup` runs first. It gets no faults, and all that it writes is durable.
 
-    With `folder`, such as `tmp_path`, strace records `setup` and `action` once, in a fork of the test. Each state is
+    `check` runs after the fault, and gets none itself. Its first argument, if it takes one, says whether `action` had
+    returned without raising. It fails by raising an exception, or by returning `False`. Results other than `None` and
+    booleans are a `TypeError`. All functions may be async, and `sys.exit(0)` counts as a return.
+
+    With `folder`, such as `tmp_path`, strace records `setup` and `action` in a fork of the test. Each state is
     checked in a new fork. The folder is their current one, and afterwards it is as it was. Each fork may take
     `timeout_s` seconds. `action(acknowledge)` can call `acknowledge(value)`, and `check(returned, acknowledged)` gets
-    the list of values from before the cut. `recover` runs before each check, and is crashed too.
+    the list of values that were acknowledged. `recover` runs before each check, and gets faults too.
 
     Without `folder`, the crash is simulated in the test's process. Each run begins in a new, empty current folder, so
     the functions use relative paths, and no threads or child processes.
 
-    If there are more than `runs` states, a sample is tried. Returns a line that says what was tried; pytest prints it.
+    If a kind has more than `runs` states, a sample is tried. Returns a line for each kind that says what was tried;
+    pytest prints them.
 
-    Raises `AssertionError` if a check fails, with the file calls that were lost and the path of a copy of the folder.
-    Raises `NotSimulated` if it cannot judge the program, or `folder` is given and strace is missing. With
-    `strict=False`, doubts about files outside of the folder, variables and databases only give a warning.
+    Raises `AssertionError` if a check fails, with the fault, the file calls and the path of a copy of the folder.
+    Raises `NotSimulated` if it cannot judge the program, a kind never strikes, or `folder` is given and strace is
+    missing. With `strict=False`, doubts about files outside of the folder, variables and databases only give a warning.
     """
     __tracebackhide__ = True
     for name, function in {"action": action, "check": check, "setup": setup, "recover": recover}.items():
@@ -64,7 +73,10 @@ def check_crashes(
         raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
     if type(timeout_s) not in (int, float) or not timeout_s > 0:
         raise ValueError(f"check_crashes: timeout_s must be a number above 0, not {timeout_s!r}")
+    kinds = _checked(kinds)
     if folder is None:
+        for kind in (kind for kind in kinds if kind != "crash"):
+            raise refusal(f'the kind "{kind}" needs a real process: pass the folder of its files, like folder=tmp_path')
         if recover or timeout_s != TIMEOUT_S or requires(action, 0, "") or requires(check, 1, ""):
             raise TypeError("check_crashes: recover=, timeout_s= and the arguments for acknowledgements need folder=")
         return check_in_process(action, check, setup, runs, strict)
@@ -78,8 +90,17 @@ def check_crashes(
         trial = Trial(Forks(path, timeout_s), before, action, check, setup, recover, runs, strict)
         summary = ""
         with suppress(NeedsAsyncio):
-            summary = trial.run()
-        summary = summary or (trial := replace(trial, runner=asyncio.Runner())).run()
+            summary = judge(trial, kinds)
+        summary = summary or judge(trial := replace(trial, runner=asyncio.Runner()), kinds)
     for text in trial.warnings:
         warnings.warn(f"check_crashes: {text}", stacklevel=2)
     return summary
+
+
+def _checked(kinds: Sequence[str]) -> tuple[str, ...]:
+    """Return each kind once. As for a world, a single name needs no list."""
+    names = [kinds] if isinstance(kinds, str) else list(kinds) if isinstance(kinds, Iterable) else []
+    found = tuple(dict.fromkeys(name_in(name, KINDS) if isinstance(name, str) else "" for name in names))
+    if not found or not KINDS.keys() >= set(found):
+        raise ValueError(f"check_crashes: kinds must be one or more of {', '.join(map(repr, KINDS))}, not {kinds!r}")
+    return found

@@ -1,4 +1,4 @@
-"""The user's folder. Its files are moved aside by one rename, and never written or deleted."""
+"""The user's folder. Its files are moved aside by one rename. They are written only if the program deletes them there."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 from shardkv.tools.powercut.program import FILES_BYTES_MAX
 from shardkv.tools.recorded.functions import refusal
+
+_ENDINGS = (signal.SIGTERM, signal.SIGHUP)
 
 
 class Entry(NamedTuple):
@@ -57,28 +59,81 @@ def borrowed(folder: Path) -> Iterator[Tree]:
     if not folder.is_dir():
         raise ValueError(f"check_crashes: folder must be a directory that exists, like tmp_path, not {str(folder)!r}")
     _refuse_if_in_use(folder)
-    before, undo = read_tree(folder), ExitStack()
+    before, mode, undo = read_tree(folder), folder.stat().st_mode, ExitStack()
+    with _terminating_in_order():
+        try:
+            with _uninterrupted():
+                try:
+                    lock.mkdir()
+                    undo.callback(lock.rmdir)
+                    folder.rename(aside)
+                except OSError as error:
+                    raise refusal(
+                        f"{folder} cannot be moved aside ({error.strerror}). Use a folder inside it"
+                    ) from None
+                undo.pop_all()
+                undo.callback(_put_back, folder, aside, before, mode)
+            yield before
+        finally:
+            with _uninterrupted():
+                undo.close()
+
+
+def _put_back(folder: Path, aside: Path, before: Tree, mode: int) -> None:
+    """A program that prunes the folder's neighbours may have deleted files that were set aside. They are also in memory."""
+    if not aside.is_dir():
+        aside.mkdir(parents=True)
+        aside.chmod(mode)
+    if missing := {name: entry for name, entry in before.items() if not os.path.lexists(aside / name)}:
+        _write_entries(aside, missing, before)
+    _remove(folder)
+    aside.rename(folder)
+    with suppress(OSError):  # the program has put something there; the next call names it
+        aside.parent.rmdir()
+
+
+class _Terminated(BaseException):
+    """SIGTERM or SIGHUP has arrived."""
+
+
+def _terminate(number: int, _: object) -> None:
+    raise _Terminated(number)
+
+
+def restore_signals() -> None:
+    """Give SIGTERM and SIGHUP their default action back, if `borrowed` has replaced it. Each fork begins with this."""
+    for number in _ENDINGS:
+        if signal.getsignal(number) is _terminate:
+            signal.signal(number, signal.SIG_DFL)
+
+
+@contextmanager
+def _terminating_in_order() -> Iterator[None]:
+    """A signal that would end the test at once leaves the block first."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
     try:
-        with _uninterrupted():
-            try:
-                lock.mkdir()
-                undo.callback(lock.rmdir)
-                folder.rename(aside)
-            except OSError as error:
-                raise refusal(f"{folder} cannot be moved aside ({error.strerror}). Use a folder inside it") from None
-            undo.callback(aside.rename, folder)
-            undo.callback(_remove, folder)
-        yield before
+        for number in _ENDINGS:
+            if signal.getsignal(number) is signal.SIG_DFL:
+                signal.signal(number, _terminate)
+        yield
+    except _Terminated as error:
+        restore_signals()
+        signal.raise_signal(error.args[0])
+        raise SystemExit(128 + error.args[0]) from None  # the first process of a container ignores the signal
     finally:
-        with _uninterrupted():
-            undo.close()
+        restore_signals()
 
 
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Ctrl-C and pytest-timeout strike after the block."""
+    """Ctrl-C, pytest-timeout and `_ENDINGS` strike after the block."""
+    numbers = (
+        (signal.SIGINT, signal.SIGALRM, *_ENDINGS) if threading.current_thread() is threading.main_thread() else ()
+    )
     with ExitStack() as later, ExitStack() as handlers:
-        for number in (signal.SIGINT, signal.SIGALRM) if threading.current_thread() is threading.main_thread() else ():
+        for number in (number for number in numbers if signal.getsignal(number) is not None):
             old = signal.signal(number, lambda caught, _: later.callback(signal.raise_signal, caught))
             handlers.callback(signal.signal, number, old)
         yield
@@ -124,7 +179,11 @@ def read_tree(folder: Path) -> Tree:
 def write_tree(folder: Path, tree: Tree, *real: Tree) -> None:
     """Replace the folder. A path has its mode from the `real` trees, and also its time if the content is the same."""
     _remove(folder)
-    folder.mkdir(0o700)
+    folder.mkdir(0o700, parents=True)
+    _write_entries(folder, tree, *real)
+
+
+def _write_entries(folder: Path, tree: Tree, *real: Tree) -> None:
     first: dict[int, Path] = {}
     for name, (content, inode, _) in tree.items():
         path = folder / name
@@ -138,6 +197,7 @@ def write_tree(folder: Path, tree: Tree, *real: Tree) -> None:
             path.hardlink_to(first[inode])
     for name, (content, _, _) in reversed(tree.items()):
         alike = [one[name] for one in real if name in one and type(one[name].content) is type(content)]
+        alike = [one for one in alike if one.status]
         same = [one for one in alike if one.content == content]
         if alike and not isinstance(content, str) and (status := (same or alike)[-1].status):
             os.chmod(f"{folder}/{name}", status.st_mode)

@@ -22,13 +22,23 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from shardkv.tools.powercut.recording import strace_command
-from shardkv.tools.recorded.folder import is_in
-from shardkv.tools.recorded.functions import OUR_FILES, Failure, forget_event_loops, refusal
+from shardkv.tools.recorded.folder import is_in, restore_signals
+from shardkv.tools.recorded.functions import (
+    OUR_FILES,
+    Failure,
+    fail_on_subtests,
+    forget_event_loops,
+    noted_errors,
+    refusal,
+)
+from shardkv.tools.recorded.injector import Injector
 
 MOST_CALLS = 100_000
 MOST_WRITTEN_BYTES = 32 << 20
 HANGS = "hangs"
 """The cause of a failure by the timeout."""
+DIES = "dies"
+"""The cause of a failure in which the process has ended without a result."""
 _PR_SET_PDEATHSIG = 1
 _prctl = ctypes.CDLL(None).prctl
 
@@ -40,7 +50,7 @@ class Forks:
     folder: Path
     timeout_s: float
     has_killed_children: bool = False
-    """Whether a process that a recorded function had started still ran when the function returned."""
+    """Whether a process that the latest recorded function had started still ran when the function returned."""
 
     def run(self, function: Callable[[], object]) -> Any:
         """Without strace."""
@@ -49,14 +59,16 @@ class Forks:
             pid = _fork(partial(self._inside, function, result))
             stack.callback(_end, pid)
             result.close()
-            return self._wait(pid, results, lambda: None)
+            return self._wait(pid, results, lambda: 0, None)
 
-    def record(self, function: Callable[[], object], trace: Path, marks: int, also: Sequence[str]) -> Any:
+    def record(
+        self, function: Callable[[], object], trace: Path, marks: int, also: Sequence[str], injector: Injector | None
+    ) -> Any:
         """Writes to the descriptor `marks` do not count as calls.
 
         strace becomes the parent of the fork, because many systems let a process trace only its descendants (Yama).
         """
-        count = 0
+        count = length = 0
 
         def program() -> None:
             for end in (go, say, said):
@@ -71,19 +83,23 @@ class Forks:
             command = strace_command(trace, child, also=also)
             os.execve(command[0], command, {**os.environ, "LC_ALL": "C"})
 
-        def watch() -> None:
-            nonlocal count
+        def watch() -> int:
+            nonlocal count, length
             said.read(1 << 16)  # a line for each new process; with a full pipe strace would wait
-            while new := written.read(1 << 16):
+            while new := os.pread(written.fileno(), 1 << 14, length).partition(b"\0")[0]:
+                length += len(new)
                 count += new.count(b"\n") - new.count(b" resumed>") - new.count(b" write(%d, " % marks)
-                if count > MOST_CALLS or written.tell() > 4 * MOST_WRITTEN_BYTES:  # a byte is four characters
+                if count > MOST_CALLS or length > 4 * MOST_WRITTEN_BYTES:  # a byte is four characters
                     limit = f"{MOST_CALLS:,} file calls" if count > MOST_CALLS else f"{MOST_WRITTEN_BYTES >> 20} MiB"
                     raise refusal(f"the recording is over its limit of {limit}. Test with less data")
+            return length
 
         __tracebackhide__ = True
         with ExitStack() as stack:
             (results, result), (said, say), (wait, go) = _pipe(stack), _pipe(stack), _pipe(stack)
             written = stack.enter_context(trace.open("w+b"))
+            if injector:
+                injector.open(stack)
             strace = _fork(tracer)
             stack.callback(_end, strace)
             stack.callback(_end_tracees, strace, said)
@@ -94,9 +110,10 @@ class Forks:
             if first.split()[-2:] != [str(pid), "attached"]:
                 raise refusal(f"folder= needs ptrace, and strace cannot trace its own child here: {first}")
             os.set_blocking(said.fileno(), False)
+            written.truncate(8 * MOST_WRITTEN_BYTES)  # see `lines`; the zeros take no space
             go.write(b"!")
-            outcome = self._wait(pid, results, watch)
-            self.has_killed_children |= any(map(_may_write, {*_signal_tracees(strace, signal.SIGSTOP)} - {pid}))
+            outcome = self._wait(pid, results, watch, injector)
+            self.has_killed_children = any(map(_may_write, {*_signal_tracees(strace, signal.SIGSTOP)} - {pid}))
             _stop_tracees(strace)
             watch()
             return outcome
@@ -104,11 +121,10 @@ class Forks:
     def _inside(self, function: Callable[[], object], result: BinaryIO) -> None:
         os.register_at_fork(after_in_child=result.close)  # the program's own forks must not answer for it
         os.register_at_fork(after_in_child=faulthandler.disable)
-        in_threads: list[BaseException] = []
 
         def thread_fails(args: threading.ExceptHookArgs) -> None:
             if args.exc_value is not None and args.exc_type is not SystemExit:
-                in_threads.append(args.exc_value)
+                noted_errors.append(args.exc_value)
             threading.__excepthook__(args)
 
         threading.excepthook = thread_fails
@@ -118,8 +134,9 @@ class Forks:
             sys.dont_write_bytecode = True
             sys.addaudithook(self._as_a_file_system)
             forget_event_loops()
+            fail_on_subtests()
             os.chdir(self.folder)
-            outcome = [function(), Failure.of(in_threads[0]) if in_threads else None]
+            outcome = [function(), Failure.of(noted_errors[0]) if noted_errors else None]
         except BaseException as error:  # noqa: BLE001  # tidy: the test raises it
             if result.closed and isinstance(error, SystemExit):
                 os._exit(error.code if isinstance(error.code, int) else error.code is not None)
@@ -134,12 +151,14 @@ class Forks:
             if is_in(self.folder, old) != is_in(self.folder, new):
                 raise OSError(errno.EXDEV, "check_crashes treats the folder as a file system of its own", args[0])
 
-    def _wait(self, pid: int, results: BinaryIO, watch: Callable[[], None]) -> Any:
+    def _wait(self, pid: int, results: BinaryIO, watch: Callable[[], int], injector: Injector | None) -> Any:
         __tracebackhide__ = True
         data, hangs, until = b"", False, os.times().elapsed + self.timeout_s  # tests often freeze `time`
         while data.count(0) < 2:
-            watch()
-            if _is_readable(results):
+            ready, length = _poll(results, *[injector] if injector else []), watch()
+            if injector and ready.get(injector.fileno(), 0) & select.POLLIN:
+                injector.serve(pid, length)
+            if results.fileno() in ready:
                 if not (more := results.read(1 << 16)):
                     break
                 data += more
@@ -153,7 +172,7 @@ class Forks:
             return Failure(*failure) if failure else value
         stack = data.decode(errors="replace").partition(f'  File "{OUR_FILES}functions.py"')[0]
         if not hangs:
-            return Failure("its process has exited or was killed", "dies", stack)
+            return Failure("its process has exited or was killed", DIES, stack)
         others = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
         hint = f". A fork lacks the test's threads {others}: start those that it needs inside it" * bool(others)
         return Failure(f"it has not ended within timeout_s={self.timeout_s:g}{hint}", HANGS, stack.partition("\n\n")[2])
@@ -164,10 +183,12 @@ def _pipe(stack: ExitStack) -> tuple[BinaryIO, BinaryIO]:
     return stack.enter_context(os.fdopen(reading, "rb", 0)), stack.enter_context(os.fdopen(writing, "wb", 0))
 
 
-def _is_readable(pipe: BinaryIO) -> bool:
+def _poll(*files: BinaryIO | Injector) -> dict[int, int]:
+    """Wait a moment until one can be read. Returns the events by descriptor."""
     poll = select.poll()
-    poll.register(pipe, select.POLLIN)
-    return bool(poll.poll(100))
+    for file in files:
+        poll.register(file, select.POLLIN)
+    return dict(poll.poll(100))
 
 
 def _flush() -> None:
@@ -186,6 +207,7 @@ def _fork(function: Callable[[], None]) -> int:
             pid = os.fork()
         if not pid:
             gc.freeze()  # or the test's garbage would be finalized here too
+            restore_signals()
             os.setpgid(0, 0)
             _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
             function()
@@ -246,5 +268,5 @@ def _end_tracees(strace: int, said: BinaryIO) -> None:
     """strace ends with the last of them, and completes the trace."""
     for _ in range(300):
         _signal_tracees(strace, signal.SIGKILL)
-        if _is_readable(said) and said.read(1 << 16) == b"":
+        if _poll(said) and said.read(1 << 16) == b"":
             return

@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import signal
 import sys
 import traceback
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+import unittest
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import sniffio
 import trio
 
 from shardkv.tools.simnet.base.current import NotSimulated
-from shardkv.tools.simnet.one_call import is_failure
+from shardkv.tools.simnet.one_call import exited, is_failure
 from shardkv.tools.simnet.sweeps.sweep import Ending
 
 Function = Callable[..., object]
 OUR_FILES = __file__.removesuffix("functions.py")
 NOT_ON_TRIO = ("no running event loop", "no current event loop", "trio.run received unrecognized yield")
 """What asyncio and Trio say when Trio runs a coroutine of asyncio."""
+noted_errors: list[BaseException] = []
+"""In a fork: the errors of threads and subtests, which fail it even if its function returns."""
 
 
 class NeedsAsyncio(BaseException):
@@ -48,7 +52,17 @@ def requires(function: Function, position: int, name: str) -> bool:
 
 
 def call(runner: asyncio.Runner | None, function: Function, *args: object) -> object:
-    """Without a runner, an async function runs on Trio."""
+    """Call one of the user's functions. Without a runner, an async one runs on Trio. `sys.exit(0)` counts as a return."""
+    pid = os.getpid()
+    try:
+        return _call(runner, function, *args)
+    except SystemExit as error:
+        if os.getpid() != pid:  # a fork of the program must really end
+            raise
+        return exited(error)
+
+
+def _call(runner: asyncio.Runner | None, function: Function, *args: object) -> object:
     result = function(*args)
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise Misuse(f"check_crashes: {function!r} returns a generator, whose code would never run")
@@ -86,6 +100,26 @@ def forget_event_loops() -> None:
     sniffio.current_async_library_cvar.set(None)
     sys.set_asyncgen_hooks(None, None)
     signal.set_wakeup_fd(-1)
+
+
+def fail_on_subtests() -> None:
+    """Make subtests raise their failures. They would report them to the fork's copy of the test run, where nobody looks."""
+
+    @contextmanager
+    def subtest(*_: object, **__: object) -> Iterator[None]:
+        __tracebackhide__ = True
+        try:
+            yield
+        except BaseException as error:  # tidy: `pytest.fail` and `pytest.skip` raise no `Exception`
+            if isinstance(error, unittest.SkipTest) or type(error).__name__ in ("Skipped", "XFailed"):
+                return
+            noted_errors.extend([error] * (is_failure(error) and not isinstance(error, SystemExit)))
+            raise
+
+    places = [("unittest", "TestCase", "subTest"), ("pytest", "Subtests", "test")]
+    for module, owner, method in (*places, ("pytest_subtests.plugin", "SubTests", "test")):
+        if found := getattr(sys.modules.get(module), owner, None):
+            setattr(found, method, subtest)
 
 
 class Failure(NamedTuple):

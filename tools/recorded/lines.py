@@ -1,19 +1,22 @@
-"""Each line of the user's code puts a mark into the trace. So the calls of C libraries and children have a line too."""
+"""Puts the source lines that made file calls into the trace, so the calls of C libraries and children have a line too.
+
+Each mark stops the program for strace, so a line gets one only if it has made a call. To learn that without a system call,
+the fork maps the trace: the file is filled with zeros at first, and strace writes each call there before the call returns.
+"""
 
 from __future__ import annotations
 
+import mmap
+import re
 import sys
 import threading
-from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from shardkv.tools.recorded.functions import OUR_FILES
 from shardkv.tools.simnet.base.own_code import Line, is_installed, is_tool
-
-HOT_LINE = 500
-"""A line that has run so often is not named any more, because each mark stops the program for strace."""
 
 
 def is_own(space: dict[str, Any], file: str) -> bool:
@@ -21,31 +24,56 @@ def is_own(space: dict[str, Any], file: str) -> bool:
     return not (is_tool(space.get("__name__") or "", file) or is_installed(file))
 
 
-def mark_lines(mark: Callable[[str], None]) -> None:
-    """From now on, in this thread and in new ones."""
-    counts, latest = Counter[Line](), threading.local()
+def _describe(frame: FrameType | None, number: int) -> str:
+    """Name the innermost line that is not Python's or a tool's. If it is in an installed package, add the user's line."""
+    lines: list[Line] = []
+    while frame is not None and not frame.f_code.co_filename.startswith(OUR_FILES):
+        file = frame.f_code.co_filename
+        if is_own(frame.f_globals, file):
+            lines.append(Line(frame.f_code, number))
+            break
+        if not lines and not is_tool(frame.f_globals.get("__name__") or "", file):
+            lines.append(Line(frame.f_code, number))
+        if frame := frame.f_back:
+            number = frame.f_lineno
+    return ", from ".join(map(str, lines))
+
+
+def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
+    """Mark lines from now on, in this thread and in new ones. `mark` writes to the descriptor `marks`.
+
+    A mark is a position in the trace and a line: the thread's calls from that position on were made by that line."""
+    with trace.open("rb") as file:
+        view = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    is_a_call = re.compile(rb"(?m)^\d+ +(?!write\(%d,)\w+\(" % marks)  # or two threads would mark each other's marks
     by_profile = sys.gettrace() is not None  # coverage or a debugger has the more exact hook
+    install, frontier = sys.setprofile if by_profile else sys.settrace, 0
 
-    def is_users(frame: FrameType) -> bool:
-        return is_own(frame.f_globals, frame.f_code.co_filename)
+    def end_of_trace() -> int:
+        nonlocal frontier
+        frontier = view.find(b"\0", frontier) % len(view)
+        return frontier
 
-    def hook(frame: FrameType | None, event: str, _: object) -> Any:
-        if by_profile and event == "call" and frame and not is_users(frame):
-            frame = frame.f_back
-        if frame is None or not is_users(frame):
-            return None
-        if event == "return":  # the caller's line goes on
-            while frame and (frame := frame.f_back) and not is_users(frame):
-                if frame.f_code.co_filename.startswith(OUR_FILES):
-                    return hook
-        if frame is not None:
-            line = Line(frame.f_code, frame.f_lineno)
-            named = line if counts[line] < HOT_LINE else None
-            if named != getattr(latest, "line", None):
-                counts[line] += 1
-                latest.line = named
-                mark(str(named or ""))
-        return hook
+    def start(*first: Any) -> Any:
+        position, marked, number = end_of_trace(), "", 0
+        latest: FrameType | None = None
 
-    for install in (threading.setprofile, sys.setprofile) if by_profile else (threading.settrace, sys.settrace):
-        install(hook)
+        def on_event(frame: FrameType, event: str, _: object) -> Any:
+            nonlocal position, marked, latest, number
+            if view[position]:
+                begin, position = position, end_of_trace()
+                if is_a_call.search(view, begin, position) and (line := _describe(latest, number)) not in ("", marked):
+                    mark(f"{begin} {line}")
+                    marked = line
+            latest = frame.f_back if event == "return" else frame  # the caller's line goes on
+            number = latest.f_lineno if latest else 0
+            return on_event
+
+        def on_call(frame: FrameType, event: str, _: object) -> Any:
+            return None if is_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename) else on_event
+
+        install(hook := on_event if by_profile else on_call)
+        return hook(*first) if first else None
+
+    (threading.setprofile if by_profile else threading.settrace)(start)
+    start()

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from copy import copy
 from random import Random
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from shardkv.tools.powercut import disk as tape
 from shardkv.tools.powercut.rules import ONE_SIDED, TOO_MUCH
@@ -68,6 +68,7 @@ class Replay:
         self._when: dict[tuple[int, tape.Moment], int] = {}
         self._name_calls: dict[int, int] = {}
         self._since_sync: dict[File, list[tape.Step]] = {}
+        self._remarks: list[str] = []
         self._half: list[tuple[int, str, int | None]] = []
 
     def to(self, cut: int) -> Replay:
@@ -111,6 +112,15 @@ class Replay:
 
     def _say(self, step: tape.Step, text: str) -> None:
         self._log.add(text if text.isprintable() else repr(text), self.watcher.lines.get(step.call))
+
+    def remark(self, text: str) -> None:
+        """Put a line among the calls of the report. It is shown even if many calls follow."""
+        self._remarks += [*self._log.lines(), f"      {text}"]
+        self._log = CallLog()
+
+    def calls(self) -> list[str]:
+        """List the calls until the cut, for people."""
+        return [*self._remarks, *self._log.lines()]
 
     def _change(self, step: tape.Step, action: tape.Write | tape.Resize) -> None:
         file, path = self._nodes[action.file], self._paths[action.file]
@@ -166,7 +176,7 @@ class Replay:
             steps.clear()
             self._apply(node, late)
 
-    def states(self) -> Iterator[DiskState | None]:
+    def states(self) -> Iterator[Any]:
         """Those of this point, always in the same order. None is the one in which nothing is lost."""
         if self.cut < len(self.watcher.steps) and not _ends_states(self.watcher.steps[self.cut]):
             yield None
@@ -205,4 +215,43 @@ class Replay:
         self._log.judge({call for at, call in enumerate(self._names.pending) if state and at in state.lost}, was)
         for file, old in was.items():
             file.size_bytes, file.pages = old.size_bytes, old.pages
-        return self._log.lost, [*self._log.lines(), "      -- power cut --"]
+        return self._log.lost, [*self.calls(), "      -- power cut --"]
+
+
+class KillReplay(Replay):
+    """The files after a kill: no finished call is lost. A state is how many bytes of the next write were stored, or None."""
+
+    def __init__(self, watcher: Watcher, owed: Owed, gaps: set[str]) -> None:
+        super().__init__(watcher, owed, set())  # the limits of the disk model do not matter here
+
+    def _next_write(self) -> tape.Write | None:
+        for step in self.watcher.steps[self.cut : self.cut + 1]:
+            if step.moment is tape.BEGIN and isinstance(step.action, tape.Write):
+                return step.action
+        return None
+
+    def states(self) -> Iterator[int | None]:
+        """The kernel copies a write page by page, and looks for a kill between the pages."""
+        yield None
+        if write := self._next_write():
+            yield from range(PAGE_BYTES - write.offset % PAGE_BYTES, len(write.data), PAGE_BYTES)
+
+    def tree(self, state: Any = None) -> Tree:
+        """What this state leaves."""
+        tree = super().tree()
+        if state and (write := self._next_write()):
+            for path, (old, inode, _) in tree.items():
+                if inode == id(self._nodes[write.file]) and isinstance(old, bytes):
+                    head = old[: write.offset].ljust(write.offset, b"\0")
+                    tree[path] = Entry(head + write.data[:state] + old[write.offset + state :], inode)
+        return tree
+
+    def explain(self, state: Any) -> tuple[int, list[str]]:
+        """Whether a write is cut short, and the calls until the kill, for people."""
+        if not (state and (write := self._next_write())):
+            return 0, [*self.calls(), "      -- kill --"]
+        path, line = self._paths[write.file], self.watcher.lines.get(self.watcher.steps[self.cut].call)
+        text = (
+            f"write {path if path.isprintable() else repr(path)} ({state} of {len(write.data)} bytes at {write.offset})"
+        )
+        return 1, [*self.calls(), f"TORN  {text}  {line or ''}".rstrip(), "      -- kill --"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -26,9 +27,18 @@ def first_mark() -> str:
     )
 
 
-def _lines(trace: Path) -> Iterator[str]:
-    with trace.open(encoding="ascii") as lines:  # the kill at the end leaves calls without a name or a result
-        yield from (line for line in lines if "???" not in line and "<detached" not in line)
+def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
+    """Yield the lines up to the zeros that fill the trace, and note in `positions` where each begins."""
+    with trace.open("rb") as file:
+        position = 0
+        while file.peek(1)[:1].strip(b"\0"):
+            line = file.readline(1 << 16)
+            while line[-1] not in b"\0\n" and (more := file.readline(len(line))):
+                line += more
+            if b"???" not in line and b"<detached" not in line and line[-1]:  # the kill at the end leaves such calls
+                positions[len(positions)] = position
+                yield line.decode("ascii")
+            position += len(line)
 
 
 class Watcher(_Watcher):
@@ -40,12 +50,14 @@ class Watcher(_Watcher):
         super().__init__(str(folder), None, _Process(str(folder), {marks: _Open(marks=True)}))
         self.lines: dict[int, str] = {}
         """By call."""
+        self.positions: dict[int, int] = {}
+        """Where each call begins in the trace."""
         self.targets: dict[int, str] = {}
         """Of symbolic links, by node."""
         self.threads: set[int] = set()
         """Those that have made steps since `READY`."""
         self._escapes: list[str] = []
-        self._line_of: dict[int, str] = {}  # by thread; 0 has the latest
+        self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
         self._made_outside: set[str] = set()
         self._mapped: set[int | None] = set()
         logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
@@ -70,16 +82,26 @@ class Watcher(_Watcher):
 
     def read(self, trace: Path) -> None:
         """Raises `BadTrace`."""
-        for begins, call in self._in_real_order(calls(_lines(trace))):
+        threads = {}
+        for begins, call in self._in_real_order(calls(_lines(trace, self.positions))):
             count = len(self.steps)
             self.take(begins, call)
             if begins and len(self.steps) > count:
-                self.lines[call.number] = self._line_of.get(call.thread, self._line_of.get(0, ""))
+                threads[call.number] = call.thread
                 if self.steps[-1].action not in (Mark(READY), Mark(RETURNED)):
                     self.threads.add(call.thread)
+        self._marked[0].sort()
+        self.lines = {call: self.line_at(thread, self.positions[call]) for call, thread in threads.items()}
         if max(self._sizes.values(), default=0) > FILES_BYTES_MAX:
             raise BadTrace(f"a file has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
         self.steps = [one for one in self.steps if not self._is_rebuilt(one.action)]
+
+    def line_at(self, thread: int, position: int) -> str:
+        """Find the source line of a thread's call. A child process or a library's thread gets the latest line of any."""
+        for marked in (self._marked.get(thread, []), self._marked[0]):
+            if at := bisect_right(marked, position, key=lambda mark: mark[0]):
+                return marked[at - 1][1]
+        return ""
 
     def _in_real_order(self, moments: Iterator[tuple[bool, Call]]) -> Iterator[tuple[bool, Call]]:
         """A trace does not tell which of two overlapping appends came first, but the file does. So a write begins just
@@ -179,7 +201,9 @@ class Watcher(_Watcher):
                 self._output.update([path] * (number in (1, 2)))
             return []
         elif text[0] == LINE:
-            self._line_of[call.thread] = self._line_of[0] = text[1:]
+            position, _, line = text[1:].partition(" ")
+            for thread in (call.thread, 0):
+                self._marked.setdefault(thread, []).append((int(position), line))
             return []
         return [Mark(text)]
 
@@ -201,7 +225,7 @@ class CheckWatcher(Watcher):
 
     def read(self, trace: Path) -> None:
         """Failed calls count too: a check may look for a file that is not there."""
-        for begins, call in calls(_lines(trace), failed=True):
+        for begins, call in calls(_lines(trace, {}), failed=True):
             with suppress(BadTrace):
                 if call.result >= 0:
                     self.take(begins, call)

@@ -6,20 +6,21 @@ import inspect
 import os
 import shutil
 import sys
+import traceback
 import warnings
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
 from shardkv.tools.simnet.asyncio.standins import NEEDS_ASYNCIO
 from shardkv.tools.simnet.base.current import HostCrashed, NotSimulated, for_real, playing
 from shardkv.tools.simnet.base.module_state import ModuleState
-from shardkv.tools.simnet.base.own_code import is_tool
+from shardkv.tools.simnet.base.own_code import is_tool, own_line
 from shardkv.tools.simnet.files.host_files import HostFiles, answers_for
 from shardkv.tools.simnet.files.looks import Looks, Snapshot
 from shardkv.tools.simnet.host import Host
@@ -35,6 +36,7 @@ NO_CHANGE = (
 )
 USE_FOLDER = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
 BEGAN_EMPTY = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
+ONLY_A_KILL = 'test a kill alone, with `folder=` and kinds="kill".'
 MOST_WORK = 5000
 """If watching the variables of modules takes more objects than this, only the run without a cut does it."""
 NOT_STRICT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
@@ -80,7 +82,14 @@ def check_in_process(
         errors.append(test.error)
         lines += [*cause.lines(), ""]
     lines += [f"also: {cause.error}" for cause in causes[SHOWN:]]
-    raise AssertionError("the check fails after a power cut: " + "\n".join([*lines, sweep.summary()])) from errors[0]
+    failure = AssertionError("the check fails after a power cut: " + "\n".join([*lines, sweep.summary()]))
+    if all(any(crash.result for crash in cause.play.crashes) for cause in causes):
+        failure.add_note(f"A kill was not tried. If the program promises no more than to survive that, {ONLY_A_KILL}")
+    else:
+        failure.add_note(
+            f"The program does not survive a kill either, since it fails with no write lost. So {ONLY_A_KILL}"
+        )
+    raise failure from errors[0]
 
 
 @dataclass
@@ -104,6 +113,8 @@ class _Test:
     """Before the check, all files get a later time. Then a cache that compares times reads them again."""
     began_empty: bool = False
     is_large: bool = False
+    exits: set[str] = field(default_factory=set)
+    """The remarks about checks that have ended with `sys.exit(0)`."""
 
     @property
     def doubt(self) -> str:
@@ -126,7 +137,7 @@ class _Test:
         if not sweep.failures and not sweep.problem and self.first_looks.unread() and self._reads_newer_files():
             self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
             sweep.run(self.run)
-        sweep.remarks += ["the folder began empty"] * self.began_empty
+        sweep.remarks += ["the folder began empty"] * self.began_empty + sorted(self.exits)
         if self.first_looks.unread() and not self.has_opened:
             sweep.remarks.append("the check opened no file")
             for line in list(self.first_looks.loaders)[:1]:
@@ -235,7 +246,9 @@ class _Test:
             self.error = error
         finally:
             host._files.handles.close_databases()
-        if not isinstance(result, bool | None):
+        if isinstance(result, Exited):
+            self.exits.add(result.remark)
+        elif not isinstance(result, bool | None):
             raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
         self.has_looked |= bool(looks.counts)
         self.cache = self.cache or looks.cache(host.folder)
@@ -265,13 +278,35 @@ def _touch(folder: Path) -> None:
             os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns + 10**9), follow_symlinks=False)
 
 
+class Exited(NamedTuple):
+    """The result of a function that has ended with `sys.exit(0)`."""
+
+    line: str
+
+    @property
+    def remark(self) -> str:
+        """For the summary, if the function is the check: its later assertions did not run."""
+        return f"the check ended with sys.exit(0) at {self.line}"
+
+
+def exited(error: SystemExit) -> Exited:
+    """Turn a successful exit into a result. Any other is raised again."""
+    __tracebackhide__ = True
+    if not isinstance(error.code, int | None) or error.code:
+        raise error
+    return Exited(str(own_line(reversed(list(traceback.walk_tb(error.__traceback__)))) or "an unknown line"))
+
+
 async def _call(function: Callable[..., Any], *args: Any) -> Any:
     """As if in a thread, so that it may sleep."""
     __tracebackhide__ = True
-    (result,) = await trio.to_thread.run_sync(lambda: [function(*args)])
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError(f"check_crashes: {function!r} returns a generator, whose code would never run")
-    return await result if inspect.isawaitable(result) else result
+    try:
+        (result,) = await trio.to_thread.run_sync(lambda: [function(*args)])
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError(f"check_crashes: {function!r} returns a generator, whose code would never run")
+        return await result if inspect.isawaitable(result) else result
+    except SystemExit as error:
+        return exited(error)
 
 
 def takes_returned(check: Callable[..., object]) -> bool:

@@ -31,8 +31,18 @@ def test_a_strace_that_may_not_attach_is_quoted(folder, tmp_path, monkeypatch):
         ({"timeout_s": 0}, "above 0"),
         ({"folder": ""}, "must be a path"),
         ({"folder": True}, "must be a path"),
+        ({"kinds": ["kil"]}, "one or more of 'crash', 'kill'"),
+        ({"kinds": []}, "one or more of"),
+        ({"kinds": None}, "one or more of"),
+        ({"kinds": [["kill"]]}, "one or more of"),
     ],
 )
 def test_a_wrong_argument_is_named(options, words):
     with pytest.raises((TypeError, ValueError), match=words):
         check_crashes(**{"action": print, "check": lambda: None, **options})
+
+
+@pytest.mark.parametrize("kind", ["kill", "interrupt", "disk-full"])
+def test_only_a_power_cut_can_be_tried_without_a_folder(kind):
+    with pytest.raises(NotSimulated, match=f'"{kind}" needs a real process.*folder=tmp_path'):
+        check_crashes(print, check=lambda: None, kinds=["crash", kind])

@@ -1,0 +1,132 @@
+"""`check_crashes` with what real programs and tests do: subtests, `sys.exit`, pruning, long computations and packages."""
+
+import importlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import unittest
+from pathlib import Path
+
+import pytest
+
+from shardkv.testing import NotSimulated, check_crashes
+from shardkv.tools.recorded.watcher import Watcher
+from tests.tools.recorded.corpus import NEW, OLD, put, usual
+
+pytestmark = pytest.mark.system
+overwrite, read = Path("f").write_text, Path("f").read_text
+
+
+def test_a_failed_subtest_fails_the_check_and_a_skipped_one_does_not(sweep, subtests):
+    class Case(unittest.TestCase):
+        def runTest(self):
+            with pytest.raises(AssertionError, match="after a power cut"):
+                sweep(*usual(overwrite)[:2], lambda: check(self.subTest))
+
+    def check(subtest):
+        with subtest("skipped"):
+            pytest.skip("only this one")
+        with subtest("contents"):
+            assert read() in (OLD, NEW)
+
+    result = Case().run(unittest.TestResult())
+    assert (result.failures, result.errors) == ([], [])
+    with pytest.raises(AssertionError, match="after a power cut"):
+        sweep(*usual(overwrite)[:2], lambda: check(subtests.test))
+
+
+@pytest.mark.parametrize("has_folder", [True, False])
+def test_exit_code_zero_ends_only_its_function(sweep, folder, has_folder):
+    def save(text, code=0):
+        put("f", text)
+        sys.exit(code)
+
+    def check(returned):
+        assert read() in ([NEW] if returned else [OLD, NEW])
+        sys.exit()
+
+    options = {"folder": folder if has_folder else None, "runs": 100}
+    summary = sweep(*usual(save)[:2], check, **options)
+    assert f"the check ended with sys.exit(0) at test_real_programs.py:{check.__code__.co_firstlineno + 2}" in summary
+    with pytest.raises(AssertionError, match="after a power cut"):
+        sweep(lambda: save(OLD), lambda: (overwrite(NEW), sys.exit(0)), check, **options)
+
+
+def test_other_exit_codes_fail_and_a_fork_of_the_program_really_exits(sweep):
+    def save(text):
+        if not (pid := os.fork()):
+            sys.exit(0)
+        assert os.waitpid(pid, 0)[1] == 0
+        put("f", text)
+
+    with pytest.raises(RuntimeError, match="SystemExit: 3"):
+        sweep(*usual(lambda _: sys.exit(3)))
+    assert "interrupt: all" in sweep(*usual(save), kinds="interrupt", runs=20)
+    with pytest.raises(AssertionError, match="after a power cut: SystemExit: 1"):
+        sweep(*usual(overwrite)[:2], lambda: sys.exit(read() not in (OLD, NEW) and 1))
+
+
+def test_a_recovery_that_exits_is_followed_by_the_check(sweep):
+    with pytest.raises(AssertionError, match="after a power cut"):
+        sweep(*usual(overwrite), recover=sys.exit)
+
+
+@pytest.mark.parametrize("victim", ["", "/folder/d"])
+def test_the_files_come_back_even_if_the_action_deletes_them_where_they_are_kept(sweep, folder, victim):
+    def look():
+        return {path: (path.lstat().st_mode, path.is_dir() or path.read_text()) for path in folder.parent.rglob("*")}
+
+    (folder / "d").mkdir(0o750)
+    (folder / "d/notes").write_text("the only copy")
+    (folder / "link").symlink_to("d/notes")
+    before = look()
+    with pytest.raises(NotSimulated, match="removed"):
+        sweep(None, lambda: (overwrite(NEW), shutil.rmtree(f"{folder}.before-crashes{victim}")), read)
+    assert look() == before
+
+
+def test_the_folder_comes_back_after_sigterm(sweep, folder, tmp_path):
+    put(folder / "f", OLD)
+    code = (
+        "import os, signal, sys; from shardkv.tools.recorded.entry import check_crashes; test = os.getpid();"
+        "check_crashes(lambda: (os.remove('f'), os.kill(test, 15), signal.pause()), check=lambda: 0, folder=sys.argv[1])"
+    )
+    assert subprocess.run([sys.executable, "-c", code, folder], capture_output=True).returncode == -signal.SIGTERM
+    assert (folder / "f").read_text() == OLD and not Path(f"{folder}.before-crashes").exists()
+
+
+def test_the_program_has_the_default_action_for_sigterm(sweep):
+    old = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    try:
+        sweep(None, lambda: overwrite(NEW), lambda: bool(read()) and signal.getsignal(15) is signal.SIG_DFL, runs=1)
+        assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    finally:
+        signal.signal(signal.SIGTERM, old)
+
+
+@pytest.mark.parametrize("place", ["site-packages", "src"])
+def test_only_lines_with_file_calls_are_marked_also_in_installed_packages(sweep, tmp_path, monkeypatch, place):
+    (home := tmp_path / place).mkdir()
+    text = "def save():\n    for n in range(600):\n" + "        abs(n)\n" * 20 + "    open('f', 'w').close()\n"
+    (home / "keeper.py").write_text(text)
+    monkeypatch.syspath_prepend(home)
+    keeper, lengths, real = importlib.import_module("keeper"), [], Watcher.read
+    del sys.modules["keeper"]
+    monkeypatch.setattr(Watcher, "read", lambda self, trace: (real(self, trace), lengths.append(len(self.positions))))
+    with pytest.raises(AssertionError, match=r"truncate f .* keeper.py:23 \(save\)") as raised:
+        sweep(lambda: overwrite(OLD), lambda: keeper.save(), lambda returned: returned or read() == OLD)
+    assert ("(save), from test_real_programs.py" in str(raised.value)) == (place == "site-packages")
+    assert lengths[0] < 100
+
+
+@pytest.mark.parametrize(("renames", "words"), [(True, "A kill was not tried"), (False, "not survive a kill either")])
+def test_without_a_folder_a_failure_says_how_to_try_a_kill(folder, renames, words):
+    def rename(text):
+        Path("new").write_text(text)
+        os.replace("new", "f")
+
+    setup, action, check = usual(rename if renames else overwrite)
+    with pytest.raises(AssertionError, match=rf'{words}.*kinds="kill"'):
+        check_crashes(action, setup=setup, check=check)

@@ -1,0 +1,263 @@
+"""Injects one fault into one run of a fork: SIGINT or a full disk, at a chosen file call in the folder."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import errno
+import mmap
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shardkv.tools.recorded.folder import is_in
+from shardkv.tools.recorded.functions import Misuse, noted_errors
+from shardkv.tools.recorded.seccomp import Request, install_filter, receive
+from shardkv.tools.simnet.base.current import NotSimulated
+from shardkv.tools.simnet.base.own_code import TOOLS
+from shardkv.tools.simnet.sweeps.sweep import Ending
+
+NO_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
+NOT_JOINED = "the exit during a thread's work: this Python does not wait for a thread whose join() was interrupted"
+_ON_DESCRIPTORS = {"close": "close", "fsync": "fsync", "fdatasync": "fsync", "ftruncate": "truncate"}
+_ON_DESCRIPTORS |= {"fallocate": "allocate"}
+_ON_PATHS = {
+    **dict.fromkeys(("open", "creat"), ("open", None, 0)),
+    **dict.fromkeys(("openat", "openat2"), ("open", 0, 1)),
+    "mkdir": ("mkdir", None, 0),
+    "mkdirat": ("mkdir", 0, 1),
+    "truncate": ("truncate", None, 0),
+    "rename": ("rename to", None, 1),
+    "renameat": ("rename to", 2, 3),
+    "renameat2": ("rename to", 2, 3),
+    "unlink": ("remove", None, 0),
+    "rmdir": ("remove", None, 0),
+    "unlinkat": ("remove", 0, 1),
+    "link": ("link", None, 1),
+    "linkat": ("link", 2, 3),
+    "symlink": ("link", None, 1),
+    "symlinkat": ("link", 1, 2),
+}
+"""For each call: its name in reports, and the positions of the directory and the path among its arguments."""
+_AT_FDCWD = -100
+_ARMED, _STRUCK = 0, 1
+
+
+class FileCall(NamedTuple):
+    """A call in the folder. `position` is the length that the trace had while the call waited."""
+
+    verb: str
+    path: str
+    needs_space: bool
+    size_bytes: int
+    thread: int
+    position: int
+
+    def __str__(self) -> str:
+        path = self.path if self.path.isprintable() else repr(self.path)
+        return f"{self.verb} {path}" + f" ({self.size_bytes} bytes)" * (self.size_bytes > 1)
+
+
+class Fault(NamedTuple):
+    """What happens at the call with this `number` among the calls that the kind can strike."""
+
+    kind: str
+    number: int
+    is_short: bool = False
+    """Only the first half of the write is stored."""
+    fails: str = ""
+    """How calls fail: "once", "from then on", or empty. After a short write, "once" means the next write to that file."""
+
+    def describe(self, call: FileCall) -> str:
+        """Say what happened, for the report."""
+        if self.kind == "interrupt":
+            return f"interrupt: SIGINT arrives during {call}"
+        if not self.is_short:
+            return f"disk-full: {call} fails with ENOSPC, {'once' if self.fails == 'once' else 'as do all later calls'}"
+        then = {"": "", "once": ", and the next write fails once", "from then on": ", and all later calls fail"}
+        return f"disk-full: {call} stores only {call.size_bytes // 2}{then[self.fails]}"
+
+
+def calls_for(kind: str, calls: list[FileCall]) -> list[FileCall]:
+    """Select the calls that this kind of fault can strike."""
+    return [call for call in calls if kind == "interrupt" or call.needs_space]
+
+
+class Injector:
+    """The two sides of one run, in the test and in its fork. Without a fault, it only lists the calls."""
+
+    def __init__(self, folder: Path, fault: Fault | None = None) -> None:
+        self.fault, self._folder = fault, str(folder)
+        self.calls: list[FileCall] = []
+        self.struck: FileCall | None = None
+        self.gaps: set[str] = set()
+        self._count, self._listener, self._fails_next = 0, -1, ""
+
+    def open(self, stack: ExitStack) -> None:
+        """Make what both sides share, before the fork."""
+        self._flags = stack.enter_context(mmap.mmap(-1, 2))
+        self._ours, self._theirs = map(stack.enter_context, socket.socketpair())
+        self._stack = stack
+
+    # --- in the fork -----------------------------------------------------------------------------------------------------
+
+    def connect(self) -> None:
+        """Hand all file calls to the test. This comes before `setup`, so that its threads and children are included."""
+        socket.send_fds(self._theirs, [b"!"], [listener := install_filter()])
+        os.close(listener)
+        handler = signal.getsignal(signal.SIGINT)
+        package = str(getattr(getattr(handler, "func", handler), "__module__", "")).partition(".")[0]
+        if handler in (signal.SIG_IGN, None) or package in (*TOOLS, "asyncio"):  # the test's, and not the program's
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+
+    def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
+        """Call the function with the fault armed. Returns what it raised because of the fault, and what was not tried."""
+        pid, raised, gaps = os.getpid(), "", list[str]()
+        try:
+            try:
+                self._flags[_ARMED] = True
+                function()
+            finally:
+                if os.getpid() == pid:  # a fork of the program may also leave through here
+                    self._flags[_ARMED] = self._flags[_STRUCK]
+                    signal.signal(signal.SIGINT, lambda *_: None)  # the signal for another thread's call may be late
+        except BaseException as error:  # tidy: a program may answer a fault with any exception
+            if not self._flags[_STRUCK] or os.getpid() != pid or isinstance(error, NotSimulated | Misuse):
+                raise
+            raised = Ending.of(error).error
+        if self.fault and self._flags[_STRUCK]:
+            if raised or self.fault.kind == "interrupt":
+                gaps = _end_as_python_does(runner)
+            noted_errors.clear()
+        return raised, gaps
+
+    # --- in the test -----------------------------------------------------------------------------------------------------
+
+    def fileno(self) -> int:
+        """The descriptor that is readable when `serve` has work."""
+        return self._ours.fileno() if self._listener < 0 else self._listener
+
+    def serve(self, pid: int, position: int) -> None:
+        """Answer one call. `pid` leads the program's process group, and `position` is the length of the trace."""
+        if self._listener < 0:
+            (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]
+            self._stack.callback(os.close, self._listener)
+        elif request := receive(self._listener):
+            call = None
+            with suppress(OSError, OverflowError, struct.error):  # a bad descriptor or address; the kernel reports it
+                call = self._describe(request, position) if self._flags[_ARMED] else None
+            request.answer(self._decide(request, call, pid) if call else None)
+
+    def _describe(self, request: Request, position: int) -> FileCall | None:
+        name, arguments, size_bytes = request.name, request.arguments, 0
+        if name in _ON_PATHS:
+            verb, path = _ON_PATHS[name][0], _path(request)
+            flags = _open_flags(request) if verb == "open" else 0
+            is_new = not os.path.lexists(path) and os.path.isdir(os.path.dirname(path))  # noqa: PTH112, PTH120
+            if (flags & os.O_CREAT and is_new) or flags & os.O_TMPFILE == os.O_TMPFILE:
+                verb = "create"
+            needs_space = verb == "create" or (verb in ("mkdir", "link") and is_new)
+            is_inside = is_in(self._folder, path) and not (path == self._folder and verb == "mkdir")
+        else:
+            verb, path = _ON_DESCRIPTORS.get(name, "write"), os.readlink(f"/proc/{request.thread}/fd/{arguments[0]}")
+            if (is_inside := is_in(self._folder, path)) and verb == "write":
+                size_bytes = sum(size for _, size in _buffers(request))
+            needs_space = verb in ("fsync", "allocate") or size_bytes > 0
+        if not is_inside:
+            return None
+        return FileCall(verb, os.path.relpath(path, self._folder), needs_space, size_bytes, request.thread, position)
+
+    def _decide(self, request: Request, call: FileCall, pid: int) -> int | None:
+        """Return the call's result, or None to let the kernel make it."""
+        self.calls.append(call)
+        if not (fault := self.fault) or not calls_for(fault.kind, [call]):
+            return None
+        if self.struck:
+            if call.verb == "write" and call.path == self._fails_next:
+                self._fails_next = ""
+                return -errno.ENOSPC
+            return -errno.ENOSPC if fault.fails == "from then on" else None
+        self._count += 1
+        if self._count - 1 != fault.number or (fault.is_short and call.size_bytes < 2):
+            return None
+        result = None if fault.kind == "interrupt" else -errno.ENOSPC
+        if fault.is_short:
+            try:
+                result = _write_a_part(request, call.size_bytes // 2)
+            except OSError as error:
+                self.gaps.update([NO_SHORT_WRITES] * (error.errno in (errno.EPERM, errno.ENOSYS)))
+                return None
+            self._fails_next = call.path if fault.fails == "once" else ""
+        self.struck, self._flags[_STRUCK] = call, True
+        if fault.kind == "interrupt":
+            _interrupt(request, pid)
+        return result
+
+
+def _path(request: Request) -> str:
+    """Find the real path that a call is about. Only `open` and `truncate` follow a link at its end."""
+    verb, directory, at = _ON_PATHS[request.name]
+    base, own = _AT_FDCWD if directory is None else ctypes.c_int(request.arguments[directory]).value, request.thread
+    text = os.fsdecode(request.memory(request.arguments[at], 4096).partition(b"\0")[0])
+    path = Path(f"/proc/{own}/cwd" if base == _AT_FDCWD else f"/proc/{own}/fd/{base}", text)
+    if path.is_relative_to("/proc/self"):
+        path = Path(f"/proc/{own}", path.relative_to("/proc/self"))
+    if verb in ("open", "truncate"):
+        return os.path.realpath(path)
+    return os.path.normpath(Path(os.path.realpath(path.parent), path.name))
+
+
+def _open_flags(request: Request) -> int:
+    if request.name == "openat2":
+        return int(struct.unpack("Q", request.memory(request.arguments[2], 8))[0])
+    return os.O_CREAT if request.name == "creat" else request.arguments[1 if request.name == "open" else 2]
+
+
+def _buffers(request: Request) -> list[tuple[int, int]]:
+    """List the addresses and sizes of what a write stores."""
+    _, address, count, *_ = request.arguments
+    if "v" not in request.name:
+        return [(address, count)]
+    return list(struct.iter_unpack("QQ", request.memory(address, 16 * min(count, 1024))))
+
+
+def _write_a_part(request: Request, size_bytes: int) -> int:
+    data = b"".join(request.memory(*buffer) for buffer in _buffers(request))[:size_bytes]
+    offset = ctypes.c_long(request.arguments[3]).value if request.name.startswith("p") else -1
+    descriptor = request.duplicate()
+    try:
+        return os.pwritev(descriptor, [data], offset, request.arguments[5] if request.name == "pwritev2" else 0)
+    finally:
+        os.close(descriptor)
+
+
+def _interrupt(request: Request, pid: int) -> None:
+    """Send SIGINT to the whole process group, as a terminal does."""
+    with suppress(OSError, IndexError):
+        os.killpg(pid, signal.SIGINT)
+        # The signal wakes the caller. If the answer comes before it sleeps again, some kernels abort the call with EINTR.
+        for _ in range(10_000):
+            if request.status("State") != "R":
+                break
+            os.sched_yield()
+
+
+def _end_as_python_does(runner: asyncio.Runner | None) -> list[str]:
+    """Close the event loop, shut executors down and join non-daemon threads. Returns what was not tried."""
+    if runner:
+        runner.close()
+    internals: Any = threading
+    internals._shutdown()
+    left = [one for one in threading.enumerate() if not one.daemon and one is not threading.current_thread()]
+    while any(one.ident in sys._current_frames() for one in left):
+        select.poll().poll(5)
+    return [NOT_JOINED] * bool(left)

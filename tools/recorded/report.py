@@ -1,0 +1,68 @@
+"""The summary of a call of `check_crashes` with a folder, and the report of its failures."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+from shardkv.tools.recorded.folder import write_tree
+from shardkv.tools.recorded.sweeps import FaultSweep, KillSweep, PowerCutSweep, Sweep
+from shardkv.tools.recorded.trial import Trial
+from shardkv.tools.simnet.base.current import playing
+from shardkv.tools.simnet.one_call import SHOWN, keep_only
+
+KINDS: dict[str, tuple[type[Sweep], str]] = {
+    "crash": (PowerCutSweep, "a power cut"),
+    "kill": (KillSweep, "a kill"),
+    "interrupt": (FaultSweep, "an interrupt (Ctrl-C)"),
+    "disk-full": (FaultSweep, "a full disk"),
+}
+"""For each kind of fault: what tries it, and its name in a sentence."""
+
+
+def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
+    """Try each kind of fault. Returns the summary, or raises `AssertionError` with the report."""
+    __tracebackhide__ = True
+    action = trial.record_action(lists_calls=any(KINDS[kind][0] is FaultSweep for kind in kinds))
+    sweeps = {kind: KINDS[kind][0](trial, kind) for kind in kinds}
+    for sweep in sweeps.values():
+        sweep.run(action)
+    failed = [sweep for sweep in sweeps.values() if sweep.failures]
+    remarks = trial.remarks(has_failed=bool(failed))
+    lines = [f"{kind}: " * (kinds != ("crash",)) + sweep.summary(remarks) for kind, sweep in sweeps.items()]
+    summary = "\n".join(lines)
+    playing.summaries.append((summary, not failed and all(sweep.is_whole for sweep in sweeps.values())))
+    if not failed:
+        return summary
+    lines = []
+    for sweep in failed:
+        lines += _explain(trial, sweep)
+        if sweep.kind == "crash":
+            kill = sweeps.get("kill") or KillSweep(trial, "kill")
+            try:
+                if "kill" not in sweeps:
+                    kill.run(action)
+                lines += [_about_a_kill(kill), ""]
+            except Exception as error:  # noqa: BLE001  # tidy: the advice must not replace the verdict
+                lines += [f'A kill could not be tried ({type(error).__name__}). To see why, pass kinds="kill".', ""]
+    raise AssertionError("\n".join([*lines, summary])) from failed[0].causes()[0].failure.error()
+
+
+def _explain(trial: Trial, sweep: Sweep) -> list[str]:
+    causes, lines = sweep.causes(), []
+    for found in causes[:SHOWN]:
+        keep_only(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {found.failure.cause}")
+        write_tree(Path(copy, "folder"), found.tree, *trial.real)
+        lines += [found.failure.title, *(f"  {line}" for line in found.calls)]
+        lines += [f"  a copy of that folder: {copy}/folder", ""]
+    lines[0] = f"the check fails after {KINDS[sweep.kind][1]}: {lines[0]}"
+    return [*lines, *(f"also: {found.failure.title}" for found in causes[SHOWN:])]
+
+
+def _about_a_kill(kill: Sweep) -> str:
+    if kill.failures:
+        title = kill.causes()[0].failure.title
+        return f'The program does not survive a kill either ({title}). Fix that first; kinds="kill" tests only that.'
+    return (
+        f'The program survives a kill ({kill.summary([])}). If it promises no more, test only that with kinds="kill".'
+    )

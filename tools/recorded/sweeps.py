@@ -1,0 +1,256 @@
+"""The searches for a failure, one for each kind of fault. Each may try `runs` states, and as many again in recoveries."""
+
+from __future__ import annotations
+
+import random
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, NamedTuple
+
+from shardkv.tools.recorded.folder import Tree, read_tree
+from shardkv.tools.recorded.forks import HANGS
+from shardkv.tools.recorded.functions import Failure, refusal
+from shardkv.tools.recorded.injector import Fault, FileCall, Injector, calls_for
+from shardkv.tools.recorded.replay import KillReplay, Owed, Replay, points
+from shardkv.tools.recorded.trial import Run, State, Trial
+from shardkv.tools.simnet.sweeps.sweep import AFTER_A_FAILURE
+
+RUNS_PER_RECOVERY = 10
+SWALLOWED = (
+    "The action raised nothing, so `returned` is true. If the program returns its errors, raise them in the action, "
+    "or use `acknowledge`."
+)
+DIFFERS = "some calls, because the file calls differ from run to run"
+
+
+class Found(NamedTuple):
+    """A state in which the check fails. Of those with one cause, the report shows the one of the smallest `size`."""
+
+    size: tuple[int, int]
+    failure: Failure
+    calls: list[str]
+    tree: Tree
+
+
+class Sweep(ABC):
+    """What one kind of fault has tried and found."""
+
+    unit = "disk state"
+
+    def __init__(self, trial: Trial, kind: str) -> None:
+        self.trial, self.kind = trial, kind
+        self.failures = Counter[str]()
+        self._smallest: dict[str, Found] = {}
+        self._count, self._gaps, self._is_sample, self._has_threads = 0, set[str](), False, False
+        self._seen, self._recoveries = set[bytes](), ""
+        self._passed: list[Callable[[], tuple[State, list[str]]]] = []
+        """The states in which a recovery can be crashed, each with the calls that led to it."""
+
+    @abstractmethod
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        """Try at most `runs` faults of this run. If it is a recovery, `earlier` has the calls before it."""
+
+    def run(self, action: Run) -> None:
+        """Try faults in the action, and then in a sample of the recoveries."""
+        __tracebackhide__ = True
+        trial = self.trial
+        self._gaps |= action.gaps
+        self._has_threads = action.has_threads
+        self._sweep(action, trial.runs, [])
+        if not trial.recover or self.failures:
+            return
+        first, *others = range(len(self._passed))
+        chosen = [first, *sorted(random.Random(0).sample(others, min(len(others), trial.runs // RUNS_PER_RECOVERY)))]
+        until, done = self._count + trial.runs, 0
+        for at in chosen:
+            if not self.failures:
+                state, calls = self._passed[at]()
+                recovery = trial.record_recovery(state, lists_calls=isinstance(self, FaultSweep))
+                self._has_threads |= recovery.has_threads
+                self._sweep(recovery, (until - self._count) // (len(chosen) - done), [*calls, "then, in the recovery:"])
+                done += 1
+        self._is_sample |= done < len(self._passed)
+        self._recoveries = (
+            f", with {'crashes' if self.unit == Sweep.unit else 'faults'} in {done} of {len(self._passed)} recoveries"
+        )
+
+    def _note(self, found: Found) -> None:
+        self.failures[cause := found.failure.cause] += 1
+        self._smallest[cause] = min(self._smallest.get(cause, found), found, key=lambda one: one.size)
+
+    def causes(self) -> list[Found]:
+        """The smallest failure of each cause."""
+        return sorted(self._smallest.values(), key=lambda found: found.size)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether nothing was left out."""
+        return not self._is_sample and not self._gaps
+
+    def summary(self, remarks: list[str]) -> str:
+        """Say in one line what was tried."""
+        tried = f"{'all ' * self.is_whole}{'a sample of ' * self._is_sample}{self._count} {self.unit}"
+        tried += "s" * (self._count != 1) + " of one order of the threads and processes" * self._has_threads
+        parts = [tried + self._recoveries]
+        if self.failures:
+            parts.append(f"the check fails in {self.failures.total()}")
+        elif self._is_sample:
+            parts.append(f"for more, set `runs=` above {self.trial.runs}")
+        return "; ".join([*parts, *remarks, *(f"not tried: {gap}" for gap in sorted(self._gaps))])
+
+
+class PowerCutSweep(Sweep):
+    """Builds the states that a power cut can leave from one recording."""
+
+    replay: type[Replay] = Replay
+
+    def _again(self, run: Run, cut: int, loss: Any) -> tuple[State, list[str]]:
+        replay = self.replay(run.watcher, run.start.owed, set()).to(cut)
+        return State(replay.tree(loss), replay.owed, run.values), replay.explain(loss)[1]
+
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        """In each round, each point gets a share of the runs for its next states. The end gets a larger one."""
+        __tracebackhide__ = True
+        waiting, most, end = dict.fromkeys(points(run.watcher), 0), 2, len(run.watcher.steps)
+        if not earlier:  # the trial has checked the state in which the action returned and nothing is lost
+            self._seen.add(_key(run.end.tree(), run.end.owed))
+            self._passed.append(partial(self._again, run, end, None))
+            self._count, runs = 1, runs - 1
+        while waiting:
+            replay, for_the_end = self.replay(run.watcher, run.start.owed, self._gaps), runs // 4 * (end in waiting)
+            share = min(most, max((runs - for_the_end) // len(waiting), 1))
+            for cut in sorted(islice(waiting, max(runs - for_the_end, 1))):
+                left, done = max(share, for_the_end) if cut == end else share, waiting.pop(cut)
+                for at, loss in islice(enumerate(replay.to(cut).states()), done, None):
+                    if (key := _key(tree := replay.tree(loss), replay.owed)) in self._seen:
+                        continue
+                    if not runs or HANGS in self.failures:
+                        self._is_sample = True
+                        return
+                    if not left:
+                        waiting[cut] = at
+                        break
+                    self._seen.add(key)
+                    self._count, runs, left = self._count + 1, runs - 1, left - 1
+                    if failure := self.trial.check_state(State(tree, replay.owed, run.values)):
+                        if not self.failures:  # a smaller state may fail, too
+                            runs, left = min(runs, 2 * AFTER_A_FAILURE), AFTER_A_FAILURE
+                        lost, calls = replay.explain(loss)
+                        self._note(Found((lost, cut), failure, [*earlier, *calls], tree))
+                    elif self.trial.recover and not earlier:
+                        self._passed.append(partial(self._again, run, cut, loss))
+            most *= 4
+
+
+class KillSweep(PowerCutSweep):
+    """The same search, among the states in which no finished call is lost."""
+
+    replay = KillReplay
+
+
+class FaultSweep(Sweep):
+    """Runs the program again for each fault, so that its handlers run."""
+
+    unit = "run"
+
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        __tracebackhide__ = True
+        assert run.injector is not None
+        calls = calls_for(self.kind, run.injector.calls)
+        faults = self._faults(run, calls)
+        for fault in faults:
+            if not runs or HANGS in self.failures:
+                self._is_sample = True
+                break
+            runs -= 1
+            struck, state, failure = self._try(run, fault, names_lines=False)
+            assert struck.injector is not None
+            self._gaps |= struck.gaps
+            self._has_threads |= struck.has_threads
+            verbs = [call.verb for call in calls_for(self.kind, struck.injector.calls)[: fault.number + 1]]
+            is_same = verbs == [call.verb for call in calls[: fault.number + 1]]
+            if not struck.injector.struck:
+                self._gaps.update([DIFFERS] * (not struck.injector.gaps))
+                continue
+            self._gaps.update([DIFFERS] * (not is_same))
+            self._count += 1
+            line = _line(run, calls[fault.number]) if is_same else ""
+            if failure:
+                if not self.failures:
+                    runs = min(runs, AFTER_A_FAILURE)
+                found = Found((0, self._count), failure, [*earlier, *_explain(struck, line)], state.tree)
+                self._note(self._with_lines(run, fault, found, earlier, line))
+            elif self.trial.recover and not earlier and (key := _key(state.tree, state.owed)) not in self._seen:
+                self._seen.add(key)
+                self._passed.append(partial(_same, state, _explain(struck, line)))
+        if not self._count:
+            what = "write, create, mkdir or fsync" if self.kind == "disk-full" else "file call"
+            why = "the file calls differ from run to run" if faults else f"the action makes no {what} in the folder"
+            raise refusal(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
+
+    def _faults(self, run: Run, calls: list[FileCall]) -> list[Fault]:
+        """List all faults. Source lines and ways to fail take turns, so that a sample has some of each."""
+        ways = [(False, "")] if self.kind == "interrupt" else [(False, "once"), (False, "from then on")]
+        short = [(True, "from then on"), (True, ""), (True, "once")] * (self.kind == "disk-full")
+        order = random.Random(0).sample(range(len(calls)), len(calls))
+        seen, turns = Counter[tuple[str, str]](), {}
+        for index in order:
+            seen[place := (_line(run, calls[index]), calls[index].verb)] += 1
+            for at, way in enumerate(ways + short * (calls[index].size_bytes > 1)):
+                turns[Fault(self.kind, index, *way)] = seen[place], at, index
+        return sorted(turns, key=turns.__getitem__)
+
+    def _try(self, run: Run, fault: Fault, *, names_lines: bool) -> tuple[Run, State, Failure | None]:
+        __tracebackhide__ = True
+        folder = self.trial.forks.folder
+        struck = self.trial.rerun(run, Injector(folder, fault), names_lines=names_lines)
+        state = State(read_tree(folder), struck.end.owed, struck.values)
+        if struck.injector is None or not struck.injector.struck:
+            return struck, state, None
+        return struck, state, struck.hang or self.trial.check_state(state)
+
+    def _with_lines(self, run: Run, fault: Fault, found: Found, earlier: list[str], line: str) -> Found:
+        """Repeat the first failure of a cause, to name its source lines. The hook for that does not run in the search,
+        because it would raise KeyboardInterrupt at places where Python itself never does."""
+        __tracebackhide__ = True
+        if found.failure.cause in (HANGS, *self.failures):
+            return found
+        struck, state, failure = self._try(run, fault, names_lines=True)
+        if not failure or failure.cause != found.failure.cause:
+            return found
+        return Found(found.size, failure, [*earlier, *_explain(struck, line)], state.tree)
+
+
+def _same(state: State, calls: list[str]) -> tuple[State, list[str]]:
+    return state, calls
+
+
+def _line(run: Run, call: FileCall) -> str:
+    return run.watcher.line_at(call.thread, call.position - 1)
+
+
+def _explain(run: Run, line: str) -> list[str]:
+    """List the calls of a run with its fault among them. `line` is the fault's source line in the first recording."""
+    assert run.injector and run.injector.fault and run.injector.struck
+    call, steps, positions = run.injector.struck, run.watcher.steps, run.watcher.positions
+    cut = next((at for at, step in enumerate(steps) if positions.get(step.call, 0) >= call.position), len(steps))
+    replay = Replay(run.watcher, run.start.owed, set()).to(cut)
+    replay.remark(f"-- {run.injector.fault.describe(call)}, at {_line(run, call) or line or 'an unknown line'} --")
+    lines = replay.to(len(steps)).calls()
+    if run.ending:
+        return [*lines, f"      {run.ending}"]
+    return [*lines, SWALLOWED] if run.end.owed.returned > run.start.owed.returned else lines
+
+
+def _key(tree: Tree, owed: Owed) -> bytes:
+    """Equal for states that a check cannot tell apart."""
+    digest, first = blake2b(repr(owed).encode(), digest_size=16), dict[int, str]()
+    for name, (content, inode, _) in tree.items():
+        data = content if isinstance(content, bytes) else b""
+        digest.update(repr((name, first.setdefault(inode, name), len(data) or content)).encode())
+        digest.update(data)
+    return digest.digest()
