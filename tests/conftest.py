@@ -45,6 +45,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--damaged-files", type=int, default=240, help="how many damaged files are inspected")
     parser.addoption("--rewrite-scripts", action="store_true", help="write the golden scripts' output anew")
     parser.addoption("--no-skips", action="store_true", help="a test that is skipped fails")
+    parser.addoption("--real-starts", action="store_true", help="fork no command and no peer from a preloaded process")
     parser.addoption("--cpu-times", help="a file for each test's own CPU seconds, its children's, and its real seconds")
 
 
@@ -53,6 +54,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if worker := getattr(config, "workerinput", None):
         os.environ[PORTS_VARIABLE] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
     config.pluginmanager.import_plugin("tests.support.file_times")
+    config.addinivalue_line("markers", "real_starts: its programs are not forks; see tests/support/forks.py")
+    if not config.getoption("--real-starts"):
+        config.pluginmanager.register(ForkedPrograms())
     gc.set_threshold(10_000)  # with Python's 700, a twentieth of the CPU time goes into looking for cycles
     if config.getoption("--no-skips"):
         config.pluginmanager.register(NoSkips())
@@ -92,6 +96,16 @@ VIRTUAL = (
 )
 """Tests that wait only in virtual time, unless they are marked `process` or `system`."""
 
+REAL_STARTS = (
+    *("tests/releases/", "tests/test_readme.py", "tests/test_ordinary_day.py", "tests/test_other_systems.py"),
+    *(f"tests/tools/test_{name}.py" for name in ("wheel", "rolling_upgrade", "pasted_commands")),
+    *(f"tests/tools/cli/test_{name}.py" for name in ("cli", "rules", "secrets", "start")),
+    "tests/tools/bench/test_recovery.py",
+    "tests/tools/cluster/test_members.py::test_the_commands_can_be_killed",
+    "tests/tools/cluster/test_processes.py::test_an_interrupted_demo",
+)
+"""Tests of the start, the command line or the process itself. They get the marker `real_starts`."""
+
 SLOW_FIXTURES = {"installed", "used_disks", "shardkv_both"}
 """Each takes seconds to build, so the tests that use one are `slow`."""
 
@@ -106,6 +120,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         fixtures = getattr(item, "fixturenames", ())
         if SLOW_FIXTURES.intersection(fixtures):
             item.add_marker(pytest.mark.slow)
+        if item.nodeid.startswith(REAL_STARTS):
+            item.add_marker(pytest.mark.real_starts)
         if "used_disks" in fixtures or half_of(item).kind == "real":
             item.add_marker(pytest.mark.process)
         if item.nodeid.startswith(VIRTUAL) and not any(map(item.get_closest_marker, ("process", "system"))):
@@ -132,6 +148,25 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Many of our tests pass because a sweep finds a planted bug. The plugin's summary would list those as failed sweeps."""
     if not report.failed:
         vars(report).pop(SUMMARY, None)
+
+
+class ForkedPrograms:
+    """Lets the commands and peers that tests start be forks of one process: see `tests.support.forks`."""
+
+    def __init__(self) -> None:
+        from tests.support.forks import OF_TESTS, Forks
+
+        self.forks = Forks(OF_TESTS)
+        self.forks.install()
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self, item: pytest.Item) -> None:
+        self.forks.enabled = not item.get_closest_marker("real_starts")
+        self.forks.follow_changes()
+
+    def pytest_unconfigure(self) -> None:
+        self.forks.enabled = False
+        self.forks.close()
 
 
 class FailuresAtOnce:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -18,6 +19,8 @@ ROOT = Path(__file__).resolve().parents[2]
 LIMIT_S = 90.0
 SAVED = re.compile(r"Save it as `(\S+)`:\n\n```\w+\n(.*?)```", re.DOTALL)
 """A file that the reader makes."""
+PLAIN = re.compile(r"""shardkv(?: +(?:[\w@%+=:,./-]|'[^']*'|"[^"$`\\]*")+)*""")
+"""A command in which a shell would only split the words and remove the quotes."""
 
 
 def blocks(text: str, language: str = "sh") -> list[str]:
@@ -29,6 +32,11 @@ def commands(block: str) -> list[str]:
     """The commands of a block, continued lines joined."""
     lines = block.replace("\\\n", " ").splitlines()
     return [line.split("  #")[0].strip() for line in lines if line.strip() and not line.strip().startswith("#")]
+
+
+def words_of(line: str) -> list[str]:
+    """What runs this line. A plain command needs no shell, and can then be a fork: see `tests.support.forks`."""
+    return shlex.split(line) if PLAIN.fullmatch(line) else ["bash", "-c", line]
 
 
 class Shell:
@@ -49,7 +57,7 @@ class Shell:
             )
             return ""
         done = subprocess.run(
-            ["bash", "-c", line],
+            words_of(line),
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.DEVNULL,
@@ -68,7 +76,7 @@ class Shell:
             assert process.wait(timeout=30) == 0
         for cluster in self.folder.glob("*/cluster.toml"):
             line = f"shardkv down --dir {cluster.parent.name}"
-            subprocess.run(["bash", "-c", line], cwd=self.folder, env=self.environment, capture_output=True)
+            subprocess.run(words_of(line), cwd=self.folder, env=self.environment, capture_output=True)
 
 
 def typed(page: str) -> list[str]:

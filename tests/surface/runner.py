@@ -19,6 +19,7 @@ from select import select
 from typing import Any
 
 from shardkv.tools.cli.main import main
+from tests.support.forks import SCRIPT
 from tests.surface.names import commands
 
 LIMIT_S = 200.0
@@ -107,13 +108,22 @@ class Runner:
         self.lines: list[str] = []
         self.failures: list[str] = []
         """Commands that should have worked."""
+        self._really_started: set[str] = set()
         for module in PRELOADED:
             import_module(module)
         self._names = sorted((name.removeprefix("shardkv ") for name, _ in commands()), key=len, reverse=True)
 
     def start(self, line: str, **variables: str) -> Process:
-        """Start a command. `note` ends it."""
-        return Process(main, ["shardkv", *shlex.split(line)], variables)
+        """Start a command. `note` ends it. The first run of each command is a real start, which shows that it imports what
+        it needs. So only later runs see what this process has patched."""
+        words, name = ["shardkv", *shlex.split(line)], self._name_of(line)
+        if name in self._really_started:
+            return Process(main, words, variables)
+        self._really_started.add(name)
+        return Process(lambda: os.execv(SCRIPT, words), words, variables)
+
+    def _name_of(self, line: str) -> str:
+        return next((name for name in self._names if f"{line} ".startswith(f"{name} ")), "shardkv")
 
     def __call__(self, line: str, case: str = "done", **variables: str) -> list[Any]:
         """Run a command, and return the objects that it has printed. `case` says what its exit code means."""
@@ -122,7 +132,7 @@ class Runner:
     def note(self, process: Process, case: str = "done", stop: signal.Signals | None = None) -> list[Any]:
         """Wait for the end of a command, and note its exit code and keys."""
         code, line = process.end(stop), " ".join(process.words[1:])
-        name = next((name for name in self._names if f"{line} ".startswith(f"{name} ")), "shardkv")
+        name = self._name_of(line)
         self.lines.append(f"exit {name}, {case}: {code}")
         if code and case == "done":
             self.failures.append(f"shardkv {line}: exit code {code}: {process.output(2).strip()}")
