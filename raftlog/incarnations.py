@@ -12,12 +12,12 @@ back. The transport asks `refusal` before it passes a message to the Raft core.
    disk may be the next leader, and only that leader can remove E from this log.
 3. If it is the old disk itself, it does not campaign (`CoreState.superseded`).
 
-**Why rule 2 is safe.** Two disks of one member exist only if the leader that appended E has committed it, in its term T.
-By rule 1, a majority Q *without this member* has E. The old disk must not win an election after T. By rule 3 it campaigns
-only with a log that lacks E, because incarnations never fall along a log. Each majority that it could ask has a member
-of Q. That member refuses, as for any candidate that lacks a committed entry (section 5.4.1). Requests of terms before T are
-outdated for all of Q. So the old disk neither leads after T, nor commits anything after E. If E is not committed in T, no
-second disk is made, and the old one is an ordinary peer, some of whose replies are lost.
+**Why rule 2 is safe.** A second disk is made only after E was committed. Let T be the term of the leader that committed
+it. By rule 1, a majority Q *without this member* had E in T. The old disk must not win an election after T. By rule 3
+it campaigns only with a log that lacks E, because incarnations never fall along a log. Each majority that it could ask
+has a member of Q. That member refuses, as for any candidate that lacks a committed entry (section 5.4.1). Requests of
+terms before T are outdated for all of Q. So the old disk neither leads after T, nor commits anything after E. If E is
+never committed, no second disk is made, and the old one is an ordinary peer, some of whose replies are lost.
 
 Rule 2 needs both others. Without rule 1 or rule 3, both disks can vote in one term, and elect two leaders. Programs before
 0.9.0 lack rule 3. So rule 2 holds only for a sender that says in its handshake that it has rule 3 (`Sender.yields`).

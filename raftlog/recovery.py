@@ -278,7 +278,7 @@ def repair(txn: WriteTxn, applied: Base | None, alone: bool) -> list[str]:
         if not found.bad:
             notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
         hard = _owing(hard, found)
-        _not_alone(found, base, alone, owner_of(txn))
+        _not_alone(found, base, last, alone, owner_of(txn))
     _write(txn, base, last, replace(hard, commit=max(base[0].index, min(hard.commit, last.index)), log_end=last))
     return notes
 
@@ -401,19 +401,26 @@ def _owing(hard: HardState, found: _Entries) -> HardState:
     return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
 
 
-def _not_alone(found: _Entries, base: Base, alone: bool, owner: tuple[int, int] | None) -> None:
-    """Refuse to cut the log of a group's only voter, since nobody could send it the entries again. `owner` is the peer and
-    the incarnation of this disk, if its stamp can be read.
+def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool, owner: tuple[int, int] | None) -> None:
+    """Refuse to cut the log after `last` if this may be the only voter's disk, since nobody could send the entries again.
+    `owner` is the peer and the incarnation of this disk, if its stamp can be read.
 
-    The last readable membership decides, also if it lies behind the damage. Cutting any other log is as safe as usual:
-    whatever members the rest names, the peer neither votes nor leads until it has all lost positions again.
+    The last readable membership decides, also if it lies behind the damage. If it has one more voter, that peer may have
+    been removed by the damaged entry, or may lack what this one has committed alone. So where the settings or the readable
+    beginning call this peer alone, readable entries behind the damage are kept too.
+
+    Cutting a log never endangers Raft: whatever members the rest names, the peer neither votes nor leads until it has all
+    lost positions again.
     """
-    latest = base[1]
+    kept = latest = base[1]
     for index, entry in found.good.items():
         if index > base[0].index and entry.kind is EntryKind.MEMBERSHIP:
             latest = unpack_membership(loads(entry.data))
+            kept = latest if index <= last.index else kept
     if owner is not None and latest.voters:
         is_only_voter = latest.voters == (owner,)
+        if len(latest.voters) == 2 and owner in latest.voters and max(found.good, default=0) > last.index:
+            is_only_voter = alone or kept.voters == (owner,)
     else:
         is_only_voter = len(latest.peers) == 1 or (alone and len(latest.voters) < 2)
     if is_only_voter:

@@ -60,6 +60,23 @@ def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():
     with_keys(body, replicas=3)
 
 
+def test_a_survivor_whose_log_was_cut_says_what_it_lacks():
+    async def body(cluster, stack):
+        group = cluster.group(2)
+        await cluster.client().put(IN[1], b"last")
+        await trio.sleep(0.05)
+        group.crash()
+        log = cluster._world._disks[group.names[0], "log"]
+        intact = disk_of(cluster, stack, 2)
+        log.corrupt("entries", log.tables["entries"].keys[-1])
+        group.start(0)
+        group.crash(0)
+        assert "recovering" not in intact.loss
+        assert "ALSO the writes up to entry {}:{}".format(*intact.last) in disk_of(cluster, stack, 2).loss
+
+    with_keys(body, replicas=2)
+
+
 def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
     async def body(cluster, stack):
         kv, control = cluster.client(), cluster.controller_client()

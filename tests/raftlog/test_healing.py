@@ -265,6 +265,24 @@ def test_only_the_disk_that_the_last_readable_members_leave_alone_refuses_to_hea
         assert (last(initial), initial.hard.mode, initial.hard.recover_to) == (1, Mode.RECOVERING, LogId(4, 10))
 
 
+@pytest.mark.parametrize(
+    ("first", "alone", "damaged", "refuses"),
+    [(1, False, 8, True), (2, True, 8, True), (2, True, 10, False), (2, False, 8, False)],
+)
+def test_a_voter_of_two_that_may_have_been_alone_keeps_its_readable_entries(first, alone, damaged, refuses) -> None:
+    disk = Disk(applied=0, members=Membership(MEMBERS.voters[:first]))
+    with disk.writing() as txn:
+        write_stamp(txn, Stamp("log", bytes(16), 1, 0, 7))
+        txn.delete_range("entries", index_key(10), None)
+        append_entries(txn, [bootstrap_entry(Membership(MEMBERS.voters[:2]))._replace(id=LogId(4, 10))])
+    disk.log.corrupt("entries", index_key(damaged))
+    if refuses:
+        with pytest.raises(CorruptLog, match="no other peer has these entries"):
+            disk.recover(alone=alone)
+    else:
+        assert last(disk.recover(alone=alone)) == damaged - 1
+
+
 def test_members_on_the_disk_count_more_than_the_settings() -> None:
     disk = Disk(applied=0)
     disk.log.corrupt("entries", index_key(8))

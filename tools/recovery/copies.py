@@ -8,7 +8,7 @@ were never acknowledged: their clients were told that the outcome is unknown.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
@@ -19,8 +19,8 @@ from shardkv.machine.shards import State, brought_by
 from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.codec import CodecError, dumps
-from shardkv.raftlog.storage import read_boot, read_clock, read_time
-from shardkv.raftlog.types import ZERO, LogId
+from shardkv.raftlog.storage import read_boot, read_clock, read_hard, read_time
+from shardkv.raftlog.types import ZERO, LogId, Mode
 from shardkv.shard_copy import first_count
 from shardkv.shell import command
 from shardkv.store.engine import StoreError
@@ -86,6 +86,11 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
     name = peer_name(gid, peer)
     contents = [[shard, *copy, records[shard].hash.to_bytes(16, "big")] for shard, copy in shards.items()]
     when = f", whose last entry is from {utc_text(time_ms)}" if time_ms else ""
+    with suppress(StoreError):  # the shards can be read without the hard state
+        if (owed := (hard := read_hard(view.log)).recover_to) > player.at and hard.mode is Mode.RECOVERING:
+            when += (
+                f". ALSO the writes up to entry {owed.term}:{owed.index}, which this disk lacks: it is still recovering"
+            )
     return Source(
         peer_source(gid, peer, player.at),
         f"writes that never reached {name}{when}",

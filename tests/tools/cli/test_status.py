@@ -349,7 +349,19 @@ def test_recovering_voters_that_block_every_election_are_named_with_a_way_out(st
     told = status(peers, sizes)
     names = " and ".join(f"server-{gid}-{peer}" for peer in recovering)
     assert told.code == 1 and advice in told.text
-    assert (f"waiting does not help: {names} lost log entries" in told.text) == bool(advice)
+    assert (f"can elect no leader: {names} lost log entries" in told.text) == bool(advice)
+
+
+@pytest.mark.parametrize(("recovering", "told_members"), [([0], 1), ([0, 1], 2), ([0, 1], 3)])
+def test_no_group_is_called_stuck_while_a_voter_is_absent_whatever_a_cut_log_says(status, recovering, told_members):
+    peers = Peers({0: [0], 1: [0, 1, 2]})
+    for peer in range(3):
+        said = peers.said.pop((1, peer))
+        if peer in recovering:
+            cut = {"role": "follower", "leader": None, "mode": "recovering", "members": said["members"][:told_members]}
+            peers.said[1, peer] = said | cut
+    told = status(peers, {0: 1, 1: 3})
+    assert f"{len(recovering)} of 3 peers answer" in told.text and "can elect no leader" not in told.text
 
 
 def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):

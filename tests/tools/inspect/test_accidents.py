@@ -59,8 +59,9 @@ def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: 
             write_hard(txn, replace(read_hard(txn), mode=Mode.RECOVERING, recover_to=LOG[-1].id, highest=LOG[-1].id))
         log.close()
     out = run(tmp_path)[1]
-    is_blocked = "waiting does not help: server-1-0 and server-1-1 lost log entries" in out
+    is_blocked = "can elect no leader: server-1-0 and server-1-1 lost log entries" in out
     assert is_blocked == ("shardkv recover 1" in out) == (recovering == 2)
+    assert "can elect no leader" not in run(*peers[:2])[1], "the intact peer is not at hand"
 
 
 def test_peers_of_two_clusters_are_told_apart(tmp_path: Path) -> None:

@@ -64,10 +64,12 @@ class GroupHealth:
 
     @property
     def blocking(self) -> list[str]:
-        """The names of the recovering voters, if the others are too few to elect the leader that would heal them."""
-        rows = [row for row in running(self.members) if row["peer"] in self.voters and row["mode"] == "recovering"]
-        is_stuck = self.leader is None and failures_survived(len(self.voters), len(self.voters) - len(rows)) < 0
-        return [row["name"] for row in rows] if is_stuck else []
+        """The names of the recovering voters, if all voters answer and the others are too few to elect the leader that would
+        heal them. While a voter is absent, it may be the only one that knows the present members or has all writes."""
+        voters = [row for row in running(self.members) if row["peer"] in self.voters]
+        names = [row["name"] for row in voters if row["mode"] == "recovering"]
+        is_stuck = self.leader is None and failures_survived(len(voters), len(voters) - len(names)) < 0
+        return names if is_stuck and len(voters) == len(self.voters) > 1 else []
 
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
         """How many more voters may fail before the group has no working majority; below 0 if it has none. With `stopped`
@@ -84,8 +86,8 @@ class GroupHealth:
 def members_told(rows: Iterable[PeerRow]) -> list[Member] | None:
     """A group's members, as its leader knows them, or else the peer with the most recent log. None if no peer tells them.
     (A leader of an earlier release does not, but its group cannot change its members either.) The last change may not be
-    committed."""
-    telling = [row for row in running(rows) if row.get("members")]
+    committed. A recovering peer is not believed, because its log may have been cut back to much older members."""
+    telling = [row for row in running(rows) if row.get("members") and row["mode"] != "recovering"]
     best = max(telling, key=lambda row: (row["last"][0], row["role"] == "leader", row["last"][1]), default=None)
     return None if best is None else [Member(*member[:3]) for member in best["members"]]
 

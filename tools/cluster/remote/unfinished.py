@@ -242,8 +242,9 @@ def _blocked(now: Situation, gid: int) -> str:
     if not (names := _peers_of({gid}, set(now.blocking))):
         return ""
     return (
-        f"{_named([gid])} can elect no leader, and waiting does not help: {' and '.join(names)} lost log entries and may "
-        "not vote until a leader has sent them again, but the other voters are no majority"
+        f"{_named([gid])} can elect no leader: {' and '.join(names)} lost log entries and may not vote until a leader has "
+        "sent them again, but the other voters are no majority. If you know of no further member, waiting does "
+        "not help"
     )
 
 
