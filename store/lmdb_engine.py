@@ -649,7 +649,7 @@ def _make(
 ) -> None:
     with inheriting_owner(path):
         path.mkdir(0o700)  # what it holds is for nobody else on this machine
-    env = _open_env(path, len(tables), map_size_bytes, create=True)
+    env = _open_env(path, len(tables), map_size_bytes, create=True)  # its commits are synced once, below
     try:
         try:
             dbs = {table: env.open_db(table.encode()) for table in tables}
@@ -692,7 +692,7 @@ def _open_env(
             lib_version=GENERATION,
             create=create,
             metasync=True,
-            sync=True,
+            sync=not create,
             writemap=False,
             map_async=False,
         )

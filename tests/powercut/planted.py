@@ -6,7 +6,7 @@ from tests.mutants.catalogue import MUTANTS
 from tests.mutants.planting import Edit, Mutant
 
 _ENGINE = "shardkv.store.lmdb_engine"
-_SYNCED = "            metasync=True,\n            sync=True,\n"
+_SYNCED = "            metasync=True,\n            sync=not create,\n"
 _RENAMED = "            temporary.rename(path)\n"
 
 STORE = (
@@ -18,7 +18,7 @@ STORE = (
     Mutant(
         "commits-without-metasync",
         "the pages are synced, the meta page that makes them count is not (LMDB's MDB_NOMETASYNC)",
-        (Edit(_ENGINE, _SYNCED, "            metasync=False,\n            sync=True,\n"),),
+        (Edit(_ENGINE, _SYNCED, "            metasync=False,\n            sync=not create,\n"),),
     ),
     Mutant(
         "created-under-its-name",

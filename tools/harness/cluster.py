@@ -128,8 +128,6 @@ class Cluster(ABC):
         """Wait until each leader's log is stored, and return the leaders. Meanwhile `late` says what is missing."""
         goals: dict[tuple[int, ...], int] = {}
         while True:
-            if not leaders_only:
-                await self._flush_now(gids)
             await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
             running = {gid: self._running(gid) for gid in sorted(gids)}
             found = await self._progress([name for names in running.values() for name in names])
@@ -149,6 +147,8 @@ class Cluster(ABC):
                         late.append(f"{name} has not stored entry {goal} ({its or 'it does not answer'})")
             if not late:
                 return leaders
+            if not leaders_only and len(leaders) == len(running):
+                await self._flush_now(gids)
 
     # --- processes ---------------------------------------------------------------------------------------------------
 
