@@ -47,7 +47,6 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
 from shardkv.replies import code_in, reason_in
-from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.procedures.members import KNOWN_S
 from shardkv.tools.harness.callers import client_of_one
 from shardkv.tools.harness.crash_points import REMOVED
@@ -355,8 +354,6 @@ class SimCluster(CrashableGroups):
         self._members_changed(group)
         while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
             await trio.sleep(STATUS_S)
-            if peer not in group.peers:
-                raise ClusterError(f"{server_name(gid, peer)} has ended as a learner")
         if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves
             await self.controller_client().report(gid, self.addresses(gid))
         return group.names[peer]

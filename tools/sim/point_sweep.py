@@ -110,7 +110,7 @@ class Run:
             world._faults.lines.append(line)
             victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
             why = f"the sweep crashed it at {point}"
-            self.still_down = lambda: [one for one in victims if world._down.get(group.names[one]) == why]
+            self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]
             world._after_crash(self._down_s, lambda: self._restart(group))
             kill_all(group, victims, why)
 
