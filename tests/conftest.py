@@ -77,7 +77,7 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
 
 
-VIRTUAL_FOLDERS = ("crashes", "ctrler", "mutants", "scenarios", "tools/checker", "tools/sim", "tools/swarm")
+VIRTUAL_FOLDERS = ("crashes", "ctrler", "explore", "mutants", "scenarios", "tools/checker", "tools/sim", "tools/swarm")
 VIRTUAL_FILES = {
     "fuzz": "fuzz",
     "raftlog": "comparing core_random healing_groups limited_peers repeats snapshots",

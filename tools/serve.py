@@ -97,8 +97,15 @@ HAS_FAILPOINTS = (
 
 STILL_FOUNDS = "remove --found once the cluster serves: with it, losing the controllers' disks can begin a new cluster"
 
-VIEW_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "--viewer")
-"""Shows a peer's disk to callers (`shardkv.peer.disk_views`)."""
+VIEW_COMMAND = (
+    sys.executable,
+    "-P",
+    "-m",
+    "shardkv.tools.cluster.fork_server",
+    "shardkv.tools.inspect.verbs",
+    "--viewer",
+)
+"""Starts the reader that shows a peer's disk to callers (`shardkv.peer.disk_views`)."""
 EXPORT_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "export", "{}")
 """Writes an export before the log is compacted (`shardkv.peer.exports`)."""
 

@@ -10,8 +10,14 @@ process, and the caller gets the output in pages. The method is `PEER_VIEW`:
                                         a reply with an exit code is the last one
     ["close", number]      [true]       ends the process
 
-This module does not know `inspect`. The command comes from `PeerSettings.view_command`; the words and the directory are
-added to it.
+The peer is never forked. The first view starts the *reader*, a process that loads the code once and forks for each view. It
+opens no file of the peer, so a damaged one kills only the process of a view. The reader ends when no view has been open for
+`READER_IDLE_S`, or when its socket closes because the peer has died.
+
+This module does not know `inspect`. `PeerSettings.view_command` starts the reader, with the descriptor of its socket as a
+last argument. A message on that socket has the words of a view and the directory, separated by NUL, and three descriptors:
+a socket for the exit code, standard output and standard error. If the peer shuts that socket down or dies, the process of
+the view is ended.
 
 **The rule**: a view must not disturb its peer. The process may crash on damaged data, and the peer never waits for
 it: a page is what the process has written so far. A view ends by itself if its caller does not ask for `IDLE_S`.
@@ -21,10 +27,13 @@ from __future__ import annotations
 
 import fcntl
 import math
+import os
+import socket
 import subprocess
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -42,8 +51,72 @@ IDLE_S = 15.0
 """A view ends after this time without a request."""
 VIEWS_MAX = 16
 """The most views at the same time. Further ones are refused."""
-END_S = 5.0
-"""How long a process may take to end after SIGTERM. Then it is killed."""
+READER_IDLE_S = 60.0
+"""The reader ends after this time without an open view."""
+END_S = 10.0
+"""How long the peer waits for the end of a view's process. That is killed sooner, unless the reader hangs."""
+
+
+class _Process(NamedTuple):
+    """The peer's ends of the connections to the process of one view."""
+
+    exit_code: trio.socket.SocketType
+    stdout: trio.lowlevel.FdStream
+    stderr: trio.lowlevel.FdStream
+
+
+class _Reader:
+    """The process that forks for each view. It is killed when `scope` is cancelled."""
+
+    def __init__(self, process: trio.Process, requests: socket.socket) -> None:
+        self.scope = trio.CancelScope()
+        self._process = process
+        self._requests = requests
+
+    @classmethod
+    async def start(cls, command: Sequence[str]) -> _Reader:
+        """Start the process. The caller must then call `run`. Raises `OSError`."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs, ExitStack() as on_failure:
+            on_failure.enter_context(ours).setblocking(False)
+            process = await trio.lowlevel.open_process(
+                [*command, str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+            )
+            on_failure.pop_all()
+        return cls(process, ours)
+
+    async def run(self) -> None:
+        """Wait until the process ends or is no longer wanted, and leave nothing of it behind."""
+        try:
+            with self.scope:
+                await self._process.wait()
+        finally:
+            self._requests.close()
+            self._process.kill()
+            with trio.CancelScope(shield=True):
+                await self._process.wait()
+
+    def is_usable(self) -> bool:
+        """Whether the process runs, and is not about to be killed."""
+        return not self.scope.cancel_called and self._process.poll() is None
+
+    def fork(self, words: Sequence[str], stack: ExitStack) -> _Process:
+        """Ask for the process of a view, without waiting. `stack` closes the connections to it. Raises `OSError`."""
+        with ExitStack() as sent:
+            exit_code, theirs = trio.socket.socketpair()
+            stack.enter_context(exit_code)
+            descriptors, streams = [sent.enter_context(theirs).fileno()], []
+            for _ in ("stdout", "stderr"):
+                source, target = os.pipe()
+                sent.callback(os.close, target)
+                descriptors.append(target)
+                streams.append(stack.enter_context(closing(trio.lowlevel.FdStream(source))))
+            socket.send_fds(self._requests, [os.fsencode("\0".join(words))], descriptors)
+        return _Process(exit_code, *streams)
 
 
 class _View:
@@ -69,6 +142,8 @@ class DiskViews:
         self._views: dict[int, _View] = {}
         self._next = 1
         self._nursery: trio.Nursery | None = None
+        self._reader: _Reader | None = None
+        self._starting = trio.Lock()
 
     @property
     def open(self) -> int:
@@ -121,6 +196,8 @@ class DiskViews:
                 await self._answer(view, words)
         finally:
             del self._views[number]
+            if self._reader is not None and not self._views:
+                self._reader.scope.deadline = trio.current_time() + READER_IDLE_S
             left = [] if view.taken is None or view.taken.answered else [view.taken]
             with suppress(trio.WouldBlock):  # a request that arrived while the view ended
                 left.append(view.asked.receive_nowait())
@@ -129,24 +206,31 @@ class DiskViews:
             view.asked.close()
 
     async def _answer(self, view: _View, words: list[str]) -> None:
-        command = [*self._command, *words, str(self._directory)]
-        try:
-            process = await trio.lowlevel.open_process(
-                command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-            )
-        except OSError as problem:
-            with trio.move_on_after(IDLE_S):
-                (await view.take()).reply(error(Code.REFUSED, f"cannot start the command: {problem.strerror}"))
-            return
-        assert process.stdout is not None and process.stderr is not None
-        try:
-            async with trio.open_nursery() as nursery:
-                said = bytearray()
-                nursery.start_soon(_listen, process.stderr, said)
-                await _pages(process, view, said)
-                nursery.cancel_scope.cancel()
-        finally:
-            await _end(process)
+        with ExitStack() as stack:
+            try:
+                process = (await self._usable_reader()).fork([*words, str(self._directory)], stack)
+            except OSError as problem:
+                with trio.move_on_after(IDLE_S):
+                    (await view.take()).reply(error(Code.REFUSED, f"cannot start the command: {problem.strerror}"))
+                return
+            try:
+                async with trio.open_nursery() as nursery:
+                    said = bytearray()
+                    nursery.start_soon(_listen, process.stderr, said)
+                    await _pages(process, view, said)
+                    nursery.cancel_scope.cancel()
+            finally:
+                await _end(process)
+
+    async def _usable_reader(self) -> _Reader:
+        """The reader, which is started if there is none. It then stays until the last view has ended."""
+        assert self._nursery is not None
+        async with self._starting:
+            if self._reader is None or not self._reader.is_usable():
+                self._reader = await _Reader.start(self._command)
+                self._nursery.start_soon(self._reader.run)
+            self._reader.scope.deadline = math.inf
+            return self._reader
 
 
 async def _listen(stream: trio.abc.ReceiveStream, said: bytearray) -> None:
@@ -156,10 +240,9 @@ async def _listen(stream: trio.abc.ReceiveStream, said: bytearray) -> None:
         del said[:-4096]
 
 
-async def _pages(process: trio.Process, view: _View, said: bytearray) -> None:
+async def _pages(process: _Process, view: _View, said: bytearray) -> None:
     """Answer requests until all output is sent, or until no request came for `IDLE_S`."""
     stdout = process.stdout
-    assert isinstance(stdout, trio.lowlevel.FdStream)
     fcntl.fcntl(stdout.fileno(), fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     while True:
         with trio.move_on_after(IDLE_S) as idle:
@@ -172,23 +255,17 @@ async def _pages(process: trio.Process, view: _View, said: bytearray) -> None:
         if page is None or page:
             call.reply([int(Code.OK), bytes(page or b""), None, ""])
             continue
-        code = await process.wait()
+        if not (code := await process.exit_code.recv(16)):
+            call.reply(error(Code.REFUSED, "the peer's reader has ended without an answer: ask again"))
+            return
         lines = said.decode("utf-8", "replace").strip().splitlines()
-        call.reply([int(Code.OK), b"", code, lines[-1] if lines else ""])
+        call.reply([int(Code.OK), b"", int(code), lines[-1] if lines else ""])
         return
 
 
-async def _end(process: trio.Process) -> None:
-    """End a process and wait for it, even during a cancellation."""
-    with trio.CancelScope(shield=True):
-        if process.poll() is None:
-            with suppress(ProcessLookupError):
-                process.terminate()
-            with trio.move_on_after(END_S):
-                await process.wait()
-            if process.poll() is None:
-                process.kill()
-        await process.wait()
-        for pipe in (process.stdout, process.stderr):
-            if pipe is not None:
-                await pipe.aclose()
+async def _end(process: _Process) -> None:
+    """Have a process ended and wait for that, even during a cancellation."""
+    process.exit_code.shutdown(socket.SHUT_WR)
+    with trio.CancelScope(deadline=trio.current_time() + END_S, shield=True):
+        while await process.exit_code.recv(16):
+            pass

@@ -1,12 +1,15 @@
 """Starts Python programs quickly: one process loads them once, and forks for each start.
 
 To load the program of a peer takes a third of a second of processor time, and to fork some milliseconds. The launcher
-of peers uses this, and whoever asks several questions about disks.
+of peers uses this, whoever asks several questions about disks, and a running peer that is asked about its own.
 
 `fork_server()` is this process's `ForkServer`. For each start, it sends a message over a socket, with the descriptors
 that the program gets. The server ends when the socket closes; the programs keep running.
 
-    python -m shardkv.tools.cluster.fork_server DESCRIPTOR
+    python -m shardkv.tools.cluster.fork_server [MODULE [WORD ...]] DESCRIPTOR
+
+With a MODULE, the server starts only that program, and each one ends with its caller. Peers use this form, because they
+cannot import this module. `shardkv.peer.disk_views` describes their messages.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import atexit
 import gc
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -32,6 +36,8 @@ ROOT = Path(shardkv.__file__).resolve().parent.parent
 PEER_MODULES = ("shardkv.ctrler.service", "shardkv.tools.serve")
 """What a peer needs. The first one also loads what the peers of shard groups need."""
 MESSAGE_BYTES = 64 << 10
+END_S = 5.0
+"""How long a tied program may take to end after SIGTERM. Then it is killed."""
 NAME_BYTES = 15
 """Linux keeps this much of a process's name."""
 KEPT = "\0kept"
@@ -55,6 +61,8 @@ class Start(NamedTuple):
     name: str = ""
     environment: Mapping[str, str | None] = {}
     """The variables that are different now; None for those that are gone."""
+    tied: bool = False
+    """The program is ended when its caller closes the socket for the exit code. It keeps the server's working directory."""
 
 
 class ForkServer:
@@ -154,21 +162,19 @@ def main() -> int:
     gc.set_threshold(100_000)  # loading makes fewer objects, and hardly any garbage
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the programs
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how they ended
-    with socket.socket(fileno=int(sys.argv[1])) as launcher:
+    *program, number = sys.argv[1:]
+    with socket.socket(fileno=int(number)) as launcher:
         while True:
-            message, descriptors, _, _ = socket.recv_fds(launcher, MESSAGE_BYTES, 5)
+            message, descriptors, flags, _ = socket.recv_fds(launcher, MESSAGE_BYTES, 5)
             if not message:
                 return 0
-            start = Start(*json.loads(message))
-            known = len(sys.modules)
-            for module in start.modules:
-                import_module(module)
-            if prepare := getattr(sys.modules[start.modules[-1]], "prepare", None):
-                prepare(start.words)
-            if len(sys.modules) > known:
-                gc.freeze()  # the garbage collector leaves these objects alone, so all forks share their memory
+            if program:
+                start = Start(program[:1], [*program[1:], *os.fsdecode(message).split("\0")], tied=True)
+            else:
+                start = Start(*json.loads(message))
+            _load(start)
             answer, *given = descriptors
-            if given and os.fork() == 0:
+            if given and not flags & socket.MSG_TRUNC and os.fork() == 0:
                 break
             for descriptor in descriptors:
                 os.close(descriptor)
@@ -179,8 +185,20 @@ def main() -> int:
         os.close(answer)
         _detach(start.name)
     else:
-        _tell_end(answer, given)
+        _tell_end(answer, given, tied=start.tied)
     return _run(start, given)
+
+
+def _load(start: Start) -> None:
+    """Import what the program needs."""
+    known = len(sys.modules)
+    with suppress(ImportError):  # the program meets the same error, and its caller learns of it
+        for module in start.modules:
+            import_module(module)
+        if prepare := getattr(sys.modules[start.modules[-1]], "prepare", None):
+            prepare(start.words)
+    if len(sys.modules) > known:
+        gc.freeze()  # the garbage collector leaves these objects alone, so all forks share their memory
 
 
 def _detach(name: str) -> None:
@@ -190,25 +208,35 @@ def _detach(name: str) -> None:
         Path("/proc/self/comm").write_text(name[:NAME_BYTES], encoding="ascii")
 
 
-def _tell_end(answer: int, given: list[int]) -> None:
+def _tell_end(answer: int, given: list[int], *, tied: bool) -> None:
     """Fork once more. This process waits for the other one, and writes its exit code."""
+    ended, running = os.pipe()  # only the program keeps `running`, so `ended` becomes readable at its end
     if (pid := os.fork()) == 0:
         os.close(answer)
+        os.close(ended)
         return
-    for descriptor in given:
+    for descriptor in (running, *given):
         os.close(descriptor)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    if tied and ended not in select.select([ended, answer], [], [])[0]:
+        os.kill(pid, signal.SIGTERM)
+        if not select.select([ended], [], [], END_S)[0]:
+            os.kill(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)
-    os.write(answer, str(os.waitstatus_to_exitcode(status)).encode())
+    with suppress(BrokenPipeError):  # the caller has ended
+        os.write(answer, str(os.waitstatus_to_exitcode(status)).encode())
     os._exit(0)
 
 
 def _run(start: Start, given: list[int]) -> int:
-    folder, out, complaints, *kept = given
-    os.fchdir(folder)
+    if not start.tied:
+        folder, *given = given
+        os.fchdir(folder)
+        os.close(folder)
+    out, complaints, *kept = given
     os.dup2(out, 1)
     os.dup2(complaints, 2)
-    for descriptor in (folder, out, complaints):
+    for descriptor in (out, complaints):
         os.close(descriptor)
     words = list(start.words)
     for descriptor in kept:

@@ -10,7 +10,7 @@ says what the answer lacks. The key `cut_off` has such a line too, and makes it 
 If the function raises, the last line is {error, exit}: `exit` is 3 if there is nothing to read, 1 if the contents are
 wrong. A damaged file may also kill the process: `reader`, which starts it, expects that.
 
-A running peer starts this process with `--viewer` before the verb, for a caller without access to the files
+A running peer has this process forked with `--viewer` before the verb, for a caller without access to the files
 (PEER_VIEW in `shardkv.peer.admin`). Then it answers only verbs that read, and runs at a lower priority.
 """
 
@@ -101,7 +101,9 @@ def _function_of(verb: str) -> Callable[..., Any]:
 
 def prepare(arguments: Sequence[str]) -> None:
     """Load what the arguments need (see `shardkv.tools.cluster.fork_server`)."""
-    _function_of(arguments[0])
+    verb = arguments[1] if arguments[0] == "--viewer" else arguments[0]
+    if verb in VERBS:  # a caller over the network may send any word
+        _function_of(verb)
 
 
 def answer(verb: str, options: Row, places: list[str]) -> int:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,8 @@ from shardkv.peer import disk_views
 from shardkv.peer.calls import Checker
 from shardkv.peer.disk_views import PAGE_BYTES, VIEWS_MAX, DiskViews
 from shardkv.protocol import Method
+from shardkv.tools.cluster.processes import open_process
+from tests.support.processes import children
 
 
 @dataclass
@@ -36,10 +40,16 @@ class Asked:
         self.answered.set()
 
 
+def reader_of(script: str, directory: Path) -> tuple[str, ...]:
+    """The command of a reader whose views run one line of Python. It finds the words and the directory in `words`."""
+    (directory / "view.py").write_text(f"import os, signal, sys, time\ndef main(words):\n    {script}\n    return 0\n")
+    return "env", f"PYTHONPATH={directory}", sys.executable, "-m", "shardkv.tools.cluster.fork_server", "view"
+
+
 @asynccontextmanager
 async def viewing(script: str, directory: Path) -> AsyncIterator[DiskViews]:
-    """Views made by a Python script, which finds words and directory in sys.argv."""
-    found = DiskViews((sys.executable, "-c", script), directory)
+    """Views that run this line of Python."""
+    found = DiskViews(reader_of(script, directory), directory)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(found.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -67,7 +77,7 @@ async def told(found: DiskViews, number: int) -> tuple[list[bytes], int, str]:
 
 
 async def test_what_the_process_says_comes_in_bounded_pages_and_its_end_is_told(tmp_path: Path) -> None:
-    said = "print(sys.argv[1:]); sys.stdout.write('x' * 500000); print('a', 'why', file=sys.stderr)"
+    said = "print(words); sys.stdout.write('x' * 500000); print('a', 'why', file=sys.stderr)"
     script = f"import sys; {said}; sys.exit(3)"
     async with viewing(script, tmp_path) as found:
         code, number = await ask(found, "open", ["log", "{}"])
@@ -93,7 +103,7 @@ async def test_a_silent_process_does_not_hold_up_the_answer(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("how", ["closed", "forgotten", "stopped"])
 async def test_no_process_stays(tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    script, others = "import time; time.sleep(1000)", children()  # a test before this one may have left a helper
+    script, others = "time.sleep(1000)", children(os.getpid())  # a test before this one may have left a helper
     monkeypatch.setattr(disk_views, "IDLE_S", 0.2 if how == "forgotten" else 1000)
     async with viewing(script, tmp_path) as found:
         _, number = await ask(found, "open", ["info"])
@@ -104,13 +114,143 @@ async def test_no_process_stays(tmp_path: Path, how: str, monkeypatch: pytest.Mo
             while how != "stopped" and found.open:
                 await trio.lowlevel.checkpoint()
     assert not found.open
-    assert children() <= others
+    assert children(os.getpid()) <= others
 
 
-def children() -> set[str]:
-    """The processes that this one has started and that are not gone."""
-    me = os.getpid()
-    return set(Path(f"/proc/{me}/task/{me}/children").read_text().split())
+TELLS = "print(os.getpid(), open(f'/proc/{os.getppid()}/stat').read().split()[3], flush=True)"
+"""Prints the ids of the view's process and of the reader."""
+STAYS = f"{TELLS}; time.sleep(1000)"
+
+
+async def opened(found: DiskViews, *words: str) -> tuple[int, int, int]:
+    """The number of a new view that `TELLS`, and the two process ids."""
+    _, number = await ask(found, "open", list(words or ["info"]))
+    said = b""
+    while not said.endswith(b"\n"):
+        _, page, code, complaint = await ask(found, "more", number)
+        assert code is None, complaint
+        said += page
+    return number, *map(int, said.split())
+
+
+async def ended(*pids: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError), os.fdopen(open_process(pid)) as process, trio.fail_after(60):
+            await trio.lowlevel.wait_readable(process)
+
+
+def exists(pid: int) -> bool:
+    return Path(f"/proc/{pid}").exists()
+
+
+async def test_all_views_are_forks_of_one_reader_and_each_ends_alone(tmp_path: Path) -> None:
+    async with viewing(STAYS, tmp_path) as found:
+        numbers, pids, readers = zip(*[await opened(found) for _ in range(3)], strict=True)
+        os.kill(pids[0], signal.SIGKILL)
+        assert (await told(found, numbers[0]))[1] == -signal.SIGKILL
+        await ask(found, "close", numbers[1])
+        await ended(pids[1])
+        assert await ask(found, "more", numbers[2]) == [Code.OK, b"", None, ""]
+        assert {*readers, (await opened(found))[2]} == {readers[0]} and readers[0] in children(os.getpid())
+    assert not any(map(exists, (*pids, *readers)))
+
+
+async def test_views_that_are_opened_at_once_start_one_reader(tmp_path: Path) -> None:
+    others = children(os.getpid())
+    async with viewing(TELLS, tmp_path) as found:
+        requests = [Asked(["open", ["info"]]) for _ in range(3)]
+        Checker(found.on_request, METHODS).on_requests(requests)
+        assert [(await told(found, request.body[1]))[1] for request in requests] == [0, 0, 0]
+        assert len(children(os.getpid()) - others) == 1
+
+
+async def test_the_reader_ends_when_no_view_is_open_and_comes_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_views, "READER_IDLE_S", 0)
+    async with viewing(STAYS, tmp_path) as found:
+        (first, _, reader), (second, _, _) = await opened(found), await opened(found)
+        await ask(found, "close", first)
+        while found.open > 1:
+            await trio.lowlevel.checkpoint()
+        third, _, same = await opened(found)
+        assert same == reader
+        for number in (second, third):
+            await ask(found, "close", number)
+        await ended(reader)
+        assert (await opened(found))[2] != reader
+
+
+async def test_a_killed_reader_is_replaced_and_its_views_go_on(tmp_path: Path) -> None:
+    async with viewing(STAYS, tmp_path) as found:
+        number, pid, reader = await opened(found)
+        os.kill(reader, signal.SIGKILL)
+        await ended(reader)
+        assert (await opened(found))[2] != reader
+        assert await ask(found, "more", number) == [Code.OK, b"", None, ""]
+    assert not exists(pid)
+
+
+async def test_a_reader_that_hangs_holds_up_no_request_and_its_end_is_told(tmp_path: Path) -> None:
+    async with viewing(STAYS, tmp_path) as found:
+        reader = (await opened(found))[2]
+        os.kill(reader, signal.SIGSTOP)
+        _, number = await ask(found, "open", ["info"])
+        assert await ask(found, "more", number) == [Code.OK, b"", None, ""]
+        os.kill(reader, signal.SIGKILL)
+        await ended(reader)
+        assert await ask(found, "more", number) == [
+            Code.REFUSED,
+            "the peer's reader has ended without an answer: ask again",
+        ]
+
+
+@pytest.mark.slow
+async def test_a_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
+    async with viewing(f"signal.signal(signal.SIGTERM, signal.SIG_IGN); {STAYS}", tmp_path) as found:
+        number, pid, _ = await opened(found)
+        await ask(found, "close", number)
+        await ended(pid)
+
+
+async def test_code_that_cannot_be_imported_is_named_to_the_caller(tmp_path: Path) -> None:
+    async with viewing("pass", tmp_path) as found:
+        (tmp_path / "view.py").write_text("import no_such_module")
+        _, number = await ask(found, "open", ["info"])
+        assert (await told(found, number))[1:] == (1, "ModuleNotFoundError: No module named 'no_such_module'")
+
+
+async def test_words_that_do_not_fit_a_message_start_nothing_and_leave_the_reader(tmp_path: Path) -> None:
+    async with viewing(TELLS, tmp_path) as found:
+        reader = (await opened(found))[2]
+        _, number = await ask(found, "open", ["info", *[""] * 70_000])
+        while (reply := await ask(found, "more", number)) == [Code.OK, b"", None, ""]:
+            pass
+        assert reply[0] == Code.REFUSED and (await opened(found, "\x01" * 16_000))[2] == reader
+
+
+PEER = """
+import sys, trio
+from pathlib import Path
+from tests.shardkv.peer.test_views import STAYS, opened, viewing
+
+async def main():
+    async with viewing(STAYS, Path(sys.argv[1])) as found:
+        print(*(await opened(found))[1:], flush=True)
+        await trio.sleep_forever()
+trio.run(main)
+"""
+
+
+@pytest.mark.slow
+async def test_the_reader_and_its_views_end_when_the_peer_is_killed(
+    tmp_path: Path, pytestconfig: pytest.Config
+) -> None:
+    command = [sys.executable, "-c", PEER, tmp_path]
+    with subprocess.Popen(command, cwd=pytestconfig.rootpath, stdout=subprocess.PIPE) as peer:
+        pid, reader = map(int, peer.stdout.readline().split())
+        peer.kill()
+    await ended(pid, reader)
 
 
 async def test_too_many_views_and_strange_requests_are_refused(tmp_path: Path) -> None:

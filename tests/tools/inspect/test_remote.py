@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -17,8 +18,10 @@ from click.testing import CliRunner, Result
 
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.processes import open_process
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
 from tests.support.clusters import clients, running
+from tests.support.processes import children
 
 pytestmark = pytest.mark.process
 
@@ -72,6 +75,25 @@ async def test_every_view_of_a_directory_is_given_by_its_running_peer(tmp_path: 
             assert (there.exit_code, there.stderr) == (here.exit_code, here.stderr) == (0, ""), (verb, there.output)
             assert plain(there.output, places) == plain(here.output, places), verb
         await refusals(address, directory, tmp_path)
+
+
+@pytest.mark.slow
+async def test_one_reader_answers_all_questions_and_ends_with_its_peer(tmp_path: Path) -> None:
+    async with running(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
+        address, peer = cluster.address("server-1-0"), cluster.process("server-1-0").pid()
+
+        async def readers() -> set[int]:
+            assert (await run("info", address)).exit_code == 0
+            return children(peer)
+
+        (reader,) = await readers()
+        with pytest.raises(Unreadable, match="running peers do not answer 'unknown'"):
+            await trio.to_thread.run_sync(lambda: list(ask("unknown", address)))
+        assert await readers() == {reader}
+        assert str(tmp_path / "c" / "server-1-0") not in Path(f"/proc/{reader}/maps").read_text()
+        with os.fdopen(open_process(reader)) as ended, trio.fail_after(60):
+            await cluster.kill("server-1-0")
+            await trio.lowlevel.wait_readable(ended)
 
 
 async def refusals(address: str, directory: str, tmp_path: Path) -> None:
