@@ -76,7 +76,7 @@ COMPILED := store raftlog shardkv
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-changed test-processes test-virtual test-rest test-slow test-tools test-system \
 	pins new-python test-new-python test-unpinned \
-	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants chaos compare figures format clean
+	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants explore chaos compare figures format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -206,6 +206,9 @@ mistakes: setup pure ## Try random mistakes in those folders, after `make covera
 
 mutants: setup ## Plant every known bug in turn, and renew the table of which seeds find it (half an hour)
 	$(PY) -m tests.mutants --table
+
+explore: setup pure ## Search larger bounds of the Raft core than CI does, one after another; ARGS="--memory-mb 8000"
+	$(PY) -m tests.explore.bounds $(ARGS)
 
 chaos: setup ## Inject faults into a real cluster for five minutes, then check its answers
 	$(SHARDKV) chaos --minutes 5 --report chaos-report-$$(date +%Y%m%d-%H%M%S)
