@@ -55,6 +55,9 @@ class Calm:
     """For a step that first prepares a fault of its own: the time to recover counts from that fault."""
 
 
+Phase = Callable[[Calm], Steps]
+
+
 def _drill(calm: Calm) -> Steps:
     nemesis, shape, cluster = calm.nemesis, calm.nemesis.shape, calm.nemesis.cluster
     rng = nemesis.world.rng("drill")
@@ -187,7 +190,7 @@ def _comebacks(calm: Calm) -> Steps:
         calm.nemesis.happened(what)
 
 
-PHASES: tuple[Callable[[Calm], Steps], ...] = (
+PHASES: tuple[Phase, ...] = (
     _drill,
     _downtime,
     _outages,
@@ -209,10 +212,19 @@ COSTLY = frozenset((_drill, _downtime, _outages, _rebuild, _members))
 """These cost most in the busiest worlds. One does not begin when the world has had twice its `Shape.events`."""
 
 
+def phases_until(last: str) -> tuple[Phase, ...]:
+    """Return `PHASES` up to and including the one named `last`. A phase has the name of its function, without the leading
+    underscore. "liveness" is the recovery from the faults, which comes before all of them."""
+    names = ["liveness", *(phase.__name__.removeprefix("_") for phase in PHASES)]
+    if last not in names:
+        raise ValueError(f"a run cannot end after {last!r}; choose one of {', '.join(names)}")
+    return PHASES[: names.index(last)]
+
+
 def _operations(calm: Calm) -> Steps:
     if operations.has_operations(calm.nemesis.shape):
         yield from operations.Operations(calm.nemesis, calm.nemesis.world.rng("operations")).steps()
 
 
-AFTERWARDS: tuple[Callable[[Calm], Steps], ...] = (_operations,)
+AFTERWARDS: tuple[Phase, ...] = (_operations,)
 """These end the cluster, so they come when it has been judged."""

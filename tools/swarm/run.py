@@ -42,7 +42,7 @@ from shardkv.tools.swarm.clients import Liar, SwarmClient, crowd, key_name, valu
 from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
 from shardkv.tools.swarm.nemesis import Nemesis
-from shardkv.tools.swarm.phases import AFTERWARDS, COSTLY, PHASES, Calm, Steps
+from shardkv.tools.swarm.phases import AFTERWARDS, COSTLY, PHASES, Calm, Phase, phases_until
 from shardkv.tools.swarm.recipes import Recipes
 from shardkv.tools.swarm.returning import Returning, chosen
 from shardkv.tools.swarm.shape import Shape, draw, features
@@ -85,14 +85,18 @@ class Outcome:
     marks: dict[str, int] = field(default_factory=dict)
 
 
-def play(seed: int, *, invariants: bool = True, story: Callable[[Run], None] | None = None) -> Outcome:
+def play(
+    seed: int, *, invariants: bool = True, story: Callable[[Run], None] | None = None, until: str | None = None
+) -> Outcome:
     """Play a seed. With `invariants=False` only the history of the clients is checked. `story` is called with the run
-    before it begins."""
+    before it begins. With `until`, the run ends after that phase (see `phases_until`). Up to there it is the same as the
+    whole run, and its logs and history are still checked."""
+    phases = (PHASES, AFTERWARDS) if until is None else (phases_until(until), ())
     outcome = Outcome(seed)
     began = process_time()
     try:
         simulate(
-            lambda world: Run(world, outcome, invariants, story).run(),
+            lambda world: Run(world, outcome, invariants, story).run(*phases),
             seed=seed,
             limit_s=10 * VIRTUAL_MAX_S,  # the run's own limit comes first, and says what was missing
             tcp=draw(seed).tcp,
@@ -224,8 +228,8 @@ class Run:
 
     # --- the phases -----------------------------------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Play the run. Raises an exception if something is wrong."""
+    async def run(self, phases: Sequence[Phase] = PHASES, afterwards: Sequence[Phase] = AFTERWARDS) -> None:
+        """Play the run, with these last phases. Raises an exception if something is wrong."""
         self.world._disk_conditions = self.shape.disk
         self.world._turns_at_once = self.shape.turns_at_once
         missing = None
@@ -234,10 +238,10 @@ class Run:
                 await self._begin()
                 await self._safety()
                 await self._liveness()
-                await self._last_phases(PHASES)
+                await self._last_phases(phases)
                 self._check_end()
                 self._whole_limit.deadline += VIRTUAL_MAX_S
-                await self._last_phases(AFTERWARDS)
+                await self._last_phases(afterwards)
         except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
             missing = self._missing(f"at {self.world.now():.0f} virtual s")
         finally:
@@ -344,7 +348,7 @@ class Run:
                     wrong = list(wrong_contents(peer.machine, peer.node.view))
                     self._require(not wrong, f"peer {number} of group {group._gid}: {wrong}")
 
-    async def _last_phases(self, phases: Sequence[Callable[[Calm], Steps]]) -> None:
+    async def _last_phases(self, phases: Sequence[Phase]) -> None:
         calm = Calm(self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key, self._restart_limit)
         for phase in phases:
             if phase in COSTLY and self.world._trace.count > 2 * self.shape.events:

@@ -7,22 +7,35 @@ import json
 import os
 import signal
 from collections import Counter
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
 from click.testing import CliRunner
 
 from shardkv.config import ShardConfig
+from shardkv.ctrler.config_store import Cancel
+from shardkv.errors import Refused
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.protocol import Method
+from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import LogId
+from shardkv.store.engine import CorruptRecord
 from shardkv.tools.cli.main import cli
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import RELIABLE
 from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.campaign import campaign, trace_elsewhere
+from shardkv.tools.swarm.drills import Scene
 from shardkv.tools.swarm.faults import FAULTS, draw_faults
 from shardkv.tools.swarm.ledger import Ledger, LedgerBroken
 from shardkv.tools.swarm.nemesis import Fault, cut_off
+from shardkv.tools.swarm.phases import PHASES, Phase
 from shardkv.tools.swarm.run import OPERATIONS, SAFETY_S, NoConvergence, Outcome, Run, follows, judge, play
 from shardkv.tools.swarm.shape import draw
 from shardkv.tools.swarm.story import Story
@@ -60,6 +73,28 @@ def test_a_seed_passes_and_plays_the_same_in_another_process_with_another_hash_s
 
 
 @pytest.mark.slow
+def test_a_run_ends_after_the_phase_that_is_named_and_is_still_judged(monkeypatch: pytest.MonkeyPatch) -> None:
+    played: list[str] = []
+
+    async def note(run: Run, phases: Sequence[Phase]) -> None:
+        played.extend(phase.__name__ for phase in phases)
+
+    monkeypatch.setattr("shardkv.tools.swarm.shape.EVENTS", 300)
+    monkeypatch.setattr(Run, "_last_phases", note)
+    monkeypatch.setattr(Run, "_check_end", lambda run: played.append("judged"))
+    every = [phase.__name__ for phase in PHASES]
+    for until, expected in {
+        "liveness": ["judged"],
+        "downtime": ["_drill", "_downtime", "judged"],
+        None: [*every, "judged", "_operations"],
+    }.items():
+        played.clear()
+        assert (play(QUICK[0], until=until).verdict, played) == ("passed", expected)
+    with pytest.raises(ValueError, match="cannot end after 'drills'; choose one of liveness, drill, "):
+        play(QUICK[0], until="drills")
+
+
+@pytest.mark.slow
 def test_a_seed_passes_with_our_tcp_code() -> None:
     assert draw(229).tcp
     outcome = play(229)
@@ -71,7 +106,7 @@ def test_a_seed_passes_with_our_tcp_code() -> None:
 @pytest.mark.usefixtures("whole")
 def test_the_operator_cancels_a_late_change_that_holds_up_the_upgrade() -> None:
     assert draw(172413).upgrade
-    outcome = play(172413)
+    outcome = play(172413, until="liveness")
     assert (outcome.verdict, outcome.text) == ("passed", "")
 
 
@@ -243,33 +278,74 @@ def test_the_summary_of_a_campaign_counts_each_seed_once_and_claims_no_fault_tha
         summary(map(json.dumps, rows))
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("whole")
+# --- false failures that seeds have found ----------------------------------------------------------------------------
+
+
 def test_a_postponed_read_of_a_damaged_record_ends_its_peer_and_not_the_world() -> None:
-    outcome = play(111573)
-    assert outcome.verdict == "passed", outcome.text
+    damage = CorruptRecord("rows", b"k", "its checksum is wrong")
+
+    def read() -> None:
+        raise damage
+
+    async def body(world: SimWorld) -> None:
+        group = SimGroup(world, 0, 3, KvMachine)
+        group.start()
+        leader = await group.wait_leader()
+        world.net.conditions = replace(RELIABLE, slow_reader=1.0)
+        group.peers[leader].host.serve(0, lambda requests: requests[0].postpone(read))
+        with pytest.raises(CallFailed):
+            await world.net.rpc(world._host("client")).call(group.names[leader], Method.GET, [], gid=0, timeout_s=5)
+        assert group._died == [(leader, damage)] and await group.wait_leader() != leader
+
+    simulate(body)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [106626, 107408, 111978])
-@pytest.mark.usefixtures("whole")
-def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
-    """The seeds stand for three cases: the operator's cancel is refused at first; a peer with a small disk must apply
-    its own log; before a drill, the change of a dead controller arrives, and removes the drill's target."""
-    outcome = play(seed)
-    assert outcome.verdict == "passed", outcome.text
+async def test_the_operator_repeats_a_cancel_that_was_refused(autojump_clock: trio.abc.Clock) -> None:
+    asked: list[Cancel] = []
+
+    class ShortOfSpace:
+        async def read_state(self) -> SimpleNamespace:
+            return SimpleNamespace(running=SimpleNamespace(config=ShardConfig.initial(1).join({1: ["a"]})))
+
+        async def cancel(self, how: Cancel, num: int) -> None:
+            asked.append(how)
+            if asked.count(how) == 1:
+                raise Refused("the leader is short of space")
+
+    cluster = SimpleNamespace(_controller=lambda: SimpleNamespace(controller=ShortOfSpace()))
+    await Run._operator(SimpleNamespace(cluster=cluster, nemesis=SimpleNamespace(gone={1})))
+    assert asked == [Cancel.YES, Cancel.YES, Cancel.ACCEPT_LOSS, Cancel.ACCEPT_LOSS]
+
+
+def test_a_drill_moves_no_shard_to_a_group_that_a_dead_controller_has_begun_to_remove() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = SimCluster(world, shards=2, service=False)
+        controller = cluster._controller().controller
+        await cluster._set_up(controller)
+        cluster.group(2).start()
+        await controller.join({2: cluster._servers(2)})
+        scene = Scene(cluster, controller, Ledger(exactly_once=True, strict=True), [1, 2], world.rng("drill"))
+        _, target = await scene.prepare_move()
+        cluster.group(target).pause()
+        with trio.move_on_after(1.0):
+            await cluster._controller().controller.leave([target])
+        cluster.group(target).resume()
+        assert (await controller.read_state()).running is not None
+        assert await scene.prepare_move() is None
+
+    simulate(body)
 
 
 @pytest.mark.slow
 def test_the_time_for_a_rebuild_counts_from_the_loss_of_the_controllers() -> None:
-    outcome = play(970010)  # the live copy before that loss takes 41 s
+    outcome = play(970010, until="rebuild")  # the live copy before that loss takes 41 s
     assert outcome.verdict == "passed", outcome.text
     assert any(mark.endswith("the controllers are rebuilt in the middle of a move") for mark in outcome.marks)
 
 
 @pytest.mark.slow
 def test_a_drill_copies_a_shard_of_many_records_twice_on_slow_disks() -> None:
-    outcome = play(950110)
+    outcome = play(950110, until="drill")
     assert outcome.verdict == "passed", outcome.text
     assert any(mark.endswith("a shard is copied with wrong pages") for mark in outcome.marks)
 
