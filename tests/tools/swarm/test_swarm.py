@@ -235,7 +235,7 @@ def test_the_picture_has_a_lane_per_peer_and_the_events_their_times() -> None:
         runs.append(run)
         story.attach(run)
 
-    outcome = play(5, story=attach)
+    outcome = play(5, story=attach, until="liveness")
     page = Seen(story.html(outcome))
     shape = draw(5)
     assert {f"server-1-{peer}" for peer in range(shape.replicas)} | {"c0", "c1"} <= set(page.lanes)
