@@ -106,7 +106,8 @@ def test_the_shell_reads_and_writes_a_folder(tmp_path: Path) -> None:
         return result.output
 
     assert [say("add", "n"), say("add", "n", "--json", "--", "41")] == ["1\n", '{"key": "n", "value": 42}\n']
-    assert say("put", "k", "v", "--ttl", "100") == "version 2\n"
+    began = time.monotonic()
+    assert say("put", "k", "v", "--ttl", "100000") == "version 2\n"
     assert say("scan") == "k\t2\tv\nn\t2\t42\n"
     command = [sys.executable, "-m", "shardkv.tools.cli.main", "watch", "--prefix", "", "--dir", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watching:
@@ -115,7 +116,8 @@ def test_the_shell_reads_and_writes_a_folder(tmp_path: Path) -> None:
         watching.send_signal(signal.SIGINT)
     assert watching.returncode == 130
     with shardkv.open_sync(tmp_path) as kv:
-        assert 90 < (kv.ttl("k") or 0) <= 100
+        used_s = 100_000 - (kv.ttl("k") or 0)
+        assert 0 <= used_s < time.monotonic() - began + 1
 
 
 def test_ctrl_c_ends_a_command_of_the_shell_only_where_it_waits(tmp_path: Path) -> None:

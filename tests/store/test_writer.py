@@ -139,6 +139,7 @@ async def test_behind_another_job_and_before_another_job_the_order_is_kept() -> 
 
 async def test_a_slow_disk_is_left_to_the_thread_until_it_is_fast_again(monkeypatch: pytest.MonkeyPatch) -> None:
     writer, _, _ = await here()
+    monkeypatch.setattr("shardkv.store.writer.SLOW_COMMIT_S", 60.0)
     monkeypatch.setattr("shardkv.store.writer.FAST_S", -1.0)
     writer.submit_inline(put(0), lambda _: None)
     writer.commit_inline()
@@ -156,6 +157,8 @@ async def test_a_commit_that_hangs_on_the_loops_thread_is_fatal_though_the_loop_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("shardkv.store.writer.LOOK_S", 0.02)
+    for limit in ("FAST_S", "SLOW_COMMIT_S"):  # a pause of this process must not send the next commit to the thread
+        monkeypatch.setattr(f"shardkv.store.writer.{limit}", 60.0)
     told = threading.Event()
     fatal: list[tuple[BaseException, int]] = []
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import trio
 
@@ -17,6 +17,16 @@ async def eventually(holds: Callable[[], object]) -> None:
     with trio.fail_after(LIMIT_S):
         while not holds():
             await trio.sleep(0.005)
+
+
+def growing_deadlines(first_s: float) -> Iterator[float]:
+    """Yield ever longer deadlines, for a call that must run into its deadline, but only after something else has happened,
+    such as a refusal. The caller leaves the loop when it has."""
+    deadline_s = first_s
+    while deadline_s < LIMIT_S:
+        yield deadline_s
+        deadline_s *= 4
+    raise AssertionError(f"it has not happened within a deadline of {deadline_s / 4} s")
 
 
 def until(holds: Callable[[], object]) -> None:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import LIMIT_S
+
 PARENT = """
 import os, time
 from shardkv.tools.common.workers import pool
@@ -35,7 +37,7 @@ def test_a_killed_pool_leaves_no_workers(tmp_path: Path, number: signal.Signals)
     try:
         assert parent.stdout.readline().split(), "no worker said anything"
         parent.send_signal(number)
-        parent.communicate(timeout=10)  # the end of its output: no worker holds it open any more
+        parent.communicate(timeout=LIMIT_S)  # the end of its output: no worker holds it open any more
     finally:
         parent.kill()
         parent.wait()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from shardkv.raftlog.messages import (
     AppendEntries,
@@ -25,7 +26,7 @@ from shardkv.raftlog.messages import (
 from shardkv.raftlog.net.base import CallFailed, Request, RpcClient, StillOut, WrongServer
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
-from tests.raftlog.net.worlds import GID, Inbox, Requests, World, play
+from tests.raftlog.net.worlds import GID, Inbox, Requests, World, play, play_sim, play_tcp
 
 both = pytest.mark.parametrize("kind", ["tcp", "tls", "sim"])
 
@@ -138,13 +139,24 @@ def test_a_call_without_an_answer_fails_at_its_deadline_and_may_have_taken_effec
     play(kind, body)
 
 
-@pytest.mark.mostly_slow
+async def connected_to_a_silent_peer(world: World) -> tuple[RpcClient, Requests]:
+    """Connect first, because that may take longer than the short timeouts of the calls that follow."""
+    requests = Requests()
+    await world.start(0, requests)
+    rpc = await world.rpc()
+    await call(rpc, world, 0)
+    requests.answer = None
+    requests.taken.clear()
+    return rpc, requests
+
+
 @both
 def test_each_call_fails_at_its_own_deadline_whatever_others_wait_for(kind: str) -> None:
     async def body(world: World) -> None:
-        await world.start(0, Requests(None))
-        rpc = await world.rpc()
+        rpc, _ = await connected_to_a_silent_peer(world)
         order: list[float] = []
+        if kind != "sim":
+            clock.autojump_threshold = 0  # from here on, only timers matter
 
         async def one(timeout_s: float) -> None:
             await failure(rpc, world, 0, timeout_s=timeout_s)
@@ -156,20 +168,23 @@ def test_each_call_fails_at_its_own_deadline_whatever_others_wait_for(kind: str)
                     nursery.start_soon(one, timeout_s)
         assert order == [0.1, 0.2, 0.3]
 
-    play(kind, body)
+    clock = trio.testing.MockClock()
+    if kind == "sim":
+        play_sim(body)
+    else:
+        play_tcp(body, tls=kind == "tls", clock=clock)
 
 
 @both
 def test_a_call_that_is_kept_can_be_waited_for_after_its_time_is_over(kind: str) -> None:
     async def body(world: World) -> None:
-        requests = Requests(None)
-        await world.start(0, requests)
-        rpc = await world.rpc()
+        rpc, requests = await connected_to_a_silent_peer(world)
         waits: list[Callable[[float], Awaitable[Any]]] = []
         for number in range(3):
             with pytest.raises(StillOut) as late:
                 await rpc.call(world.address(0), 42, [number], gid=GID, timeout_s=0.05, keep=True)
             waits.append(late.value.reply)
+        await requests.wait_count(3)
         requests.taken[0].reply("before it is waited for")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_replies, waits[1], "while it is waited for")
@@ -189,8 +204,7 @@ def test_a_timeout_that_is_over_already_ends_the_call(kind: str) -> None:
     """A caller that was paused past its deadline computes a negative timeout."""
 
     async def body(world: World) -> None:
-        await world.start(0, Requests(None))
-        rpc = await world.rpc()
+        rpc, _ = await connected_to_a_silent_peer(world)
         with pytest.raises(StillOut) as late:
             await rpc.call(world.address(0), 42, [], gid=GID, timeout_s=0.05, keep=True)
         with pytest.raises(CallFailed, match="no answer"):

@@ -645,11 +645,13 @@ async def test_requests_that_never_become_whole_take_no_memory_for_ever() -> Non
             await requests.wait_count(number + 1)
 
 
-async def test_a_request_that_takes_too_long_to_arrive_ends_its_connection() -> None:
+async def test_a_request_that_takes_too_long_to_arrive_ends_its_connection(mock_clock: trio.testing.MockClock) -> None:
     async with port(ServerLimits(arriving_s=0.05)) as (world, requests, _):
         honest, _ = await call(world, CLIENT)
         slow, _ = await call(world, CLIENT)
         await slow.send_all((1 << 20).to_bytes(4, "big") + bytes(100))
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        mock_clock.jump(0.06)
         await ended(slow)
         await honest.send_all(b"".join(encode_batch([encode_request(1, 5, [bytes(1 << 20)])])))
         await requests.wait_count(1)

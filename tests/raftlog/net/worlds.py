@@ -254,7 +254,11 @@ class SimWorld:
 
 
 def play_tcp(
-    body: Callable[[TcpWorld], Awaitable[None]], limits: ServerLimits | None = None, *, tls: bool = False
+    body: Callable[[TcpWorld], Awaitable[None]],
+    limits: ServerLimits | None = None,
+    *,
+    tls: bool = False,
+    clock: trio.abc.Clock | None = None,
 ) -> None:
     """Run a test over TCP."""
 
@@ -264,7 +268,7 @@ def play_tcp(
                 await body(TcpWorld(nursery, stack, limits, tls=tls))
                 nursery.cancel_scope.cancel()
 
-    trio.run(main)
+    trio.run(main, clock=clock)
 
 
 def play_sim(

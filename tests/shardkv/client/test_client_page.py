@@ -80,7 +80,7 @@ with shardkv.connect_sync("{cluster.address}") as kv:
     print(kv.txn(txn.get("n"), when=[txn.check("n", version=7)], otherwise=[txn.add("n")]))
     watch = kv.watch("n")
     print(next(watch).value, kv.put("n", b"x"), next(watch).value)
-    with kv.lock("job", ttl=5) as lock:
+    with kv.lock("job", ttl=600) as lock:
         lock.check()
         print(lock.token > 0, kv.get("job").version == lock.token)
     print(lock.lost, kv.get("job", default=None))

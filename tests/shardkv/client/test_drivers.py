@@ -33,6 +33,7 @@ from shardkv.tools.sim.world import simulate
 from tests.raftlog.net.worlds import certificate
 from tests.shardkv.client.callers import Faulty, in_threads, on_asyncio, on_trio
 from tests.shardkv.served import LIMIT_S
+from tests.support.waiting import growing_deadlines, until
 
 everywhere = pytest.mark.parametrize("connect", [on_trio, on_asyncio, in_threads])
 
@@ -102,10 +103,10 @@ def test_a_peer_that_may_have_restarted_between_two_calls_is_asked_for_the_contr
         ready(kv)
         cluster.close_connections()
         assert kv.get("k").value == b"first"
-        until = time.monotonic() + LIMIT_S
+        end = time.monotonic() + LIMIT_S
         while not cluster.infos:
             kv.client._router.look_at = 0.0
-            assert kv.get("k").value == b"first" and time.monotonic() < until
+            assert kv.get("k").value == b"first" and time.monotonic() < end
 
 
 @everywhere
@@ -182,13 +183,27 @@ def test_at_the_deadline_a_write_is_unknown_and_a_read_has_failed(cluster, conne
     with connect(cluster.address) as kv:
         ready(kv)
         cluster.holding = True
-        with pytest.raises(shardkv.Maybe, match=f"no answer in {deadline_s} s"):
-            kv.put("k", b"v", deadline_s=deadline_s)
+        unsent, numbers = [], count()
+
+        def sent(write):
+            """Return the outcomes of the first write that leaves before its deadline. On a busy machine, one may not."""
+            for _ in range(100):
+                outcomes = write(value := b"value %d." % next(numbers))
+                if shardkv.Unavailable not in map(type, outcomes):
+                    return outcomes
+                if shardkv.Maybe not in map(type, outcomes):
+                    unsent.append(value)
+            raise AssertionError("no write was sent")
+
+        (unknown,) = sent(lambda value: [kv.start("put", "k", value, deadline_s=deadline_s).exception(LIMIT_S)])
+        assert type(unknown) is shardkv.Maybe and f"no answer in {deadline_s} s" in str(unknown)
         with pytest.raises(shardkv.Unavailable, match=f"no answer in {deadline_s} s"):
             kv.get("k", deadline_s=deadline_s)
         with pytest.raises(shardkv.Unavailable, match=f"no answer in {deadline_s} s"):
             kv.scan(deadline_s=deadline_s)
-        assert {*map(type, kv.put_many({"a": b"", "b": b""}, deadline_s=deadline_s).values())} == {shardkv.Maybe}
+        outcomes = sent(lambda value: kv.put_many({"a": value, "b": value}, deadline_s=deadline_s).values())
+        assert {*map(type, outcomes)} == {shardkv.Maybe}
+        assert not [value for value in unsent if value.decode() in repr(cluster.asked)], "it was sent after all"
         assert kv.client._session.of(0).open == {}
 
 
@@ -317,8 +332,12 @@ def test_if_a_peer_takes_no_further_connection_the_loop_gets_the_only_one(patien
             ready(kv)
             (wire,) = wires_of(kv.client)
             wire.take("busy")
-            with pytest.raises(shardkv.Unavailable, match="at most 1"):
-                kv.get("k", deadline_s=0.5)
+            for deadline_s in growing_deadlines(0.5):
+                kv.in_loop = 0
+                with pytest.raises(shardkv.Unavailable) as refused:
+                    kv.get("k", deadline_s=deadline_s)
+                if "at most 1" in str(refused.value):
+                    break
             wire.give_back("busy")
             assert kv.get("k") == (b"first", 1) and kv.in_loop == 2
     finally:
@@ -433,15 +452,16 @@ def test_the_calls_of_one_turn_leave_together(cluster, patient, monkeypatch):
     with_asyncio(cluster, body)
 
 
-def test_a_loop_that_was_blocked_past_the_deadline_still_takes_the_reply(cluster):
+def test_a_loop_that_was_blocked_past_the_deadline_still_takes_the_reply(cluster, patient):
     async def body(kv):
         cluster.faults.append(cluster.held.put)
-        write = asyncio.create_task(kv.put("k", b"v", deadline_s=0.01))
+        write = asyncio.create_task(kv.put("k", b"v", deadline_s=2))  # it must be sent before its deadline
         await asyncio.sleep(0)
+        overdue = time.monotonic() + 2.01
         cluster.answer(cluster.held.get(timeout=LIMIT_S))
         with shardkv.connect_sync(cluster.address) as other:
             assert other.get("k").version == 2
-        threading.Event().wait(0.02)
+        until(lambda: time.monotonic() > overdue)
         assert await write == 2
 
     with_asyncio(cluster, body)

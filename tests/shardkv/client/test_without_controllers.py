@@ -20,6 +20,7 @@ from shardkv.replies import Hint
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
+from tests.support.waiting import LIMIT_S
 
 
 def client_of(world: SimWorld, *controllers: str) -> Client:
@@ -190,7 +191,7 @@ async def test_calls_of_other_tasks_end_when_their_client_closes(knows_its_group
         with pytest.raises(Maybe, match="closed during the call"):
             await work()
 
-    with trio.socket.socket() as nobody, trio.fail_after(5):
+    with trio.socket.socket() as nobody, trio.fail_after(LIMIT_S):
         await nobody.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
         async with trio.open_nursery() as nursery, connect(address, deadline_s=None) as kv:

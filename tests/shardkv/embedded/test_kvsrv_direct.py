@@ -28,7 +28,7 @@ from shardkv.store.failpoints import Failpoint, arm
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.turns import SharedEngine
 from tests.store.helpers import disarm_all
-from tests.support.waiting import until
+from tests.support.waiting import growing_deadlines, until
 
 
 @pytest.fixture
@@ -142,8 +142,12 @@ def test_while_the_disk_hangs_reads_see_the_last_commit_and_writers_wait_for_one
         try:
             own = pool.submit(kv.put, "k", b"v", deadline_s=0.001)
             assert hangs.wait(30)
-            with pytest.raises(shardkv.Maybe):
-                kv.put("late", b"v", deadline_s=0.05)
+            for deadline_s in growing_deadlines(0.05):
+                with pytest.raises((shardkv.Maybe, shardkv.Unavailable)) as late:
+                    kv.put("late", b"v", deadline_s=deadline_s)
+                if len(store._queue) + store._count:  # otherwise its deadline came before it had reached the store
+                    assert late.type is shardkv.Maybe
+                    break
             others = [pool.submit(kv.add, "n") for _ in range(8)]
             until(lambda: len(store._queue) + store._count == 9)
             assert kv.get("k", None) is None

@@ -61,7 +61,7 @@ async def idle(autojump_clock):
 
 
 @pytest.mark.parametrize("hears", [None, ALL[:2], [*ALL, "d:1"]], ids=["0.7.0", "fewer", "more"])
-async def test_all_are_asked_unless_the_leader_speaks_for_exactly_them(idle, hears):
+async def test_all_are_asked_unless_the_leader_speaks_for_exactly_them(autojump_clock, idle, hears):
     idle.replies["a:1"] = leader(hears=hears)
     assert await idle.poll(3) == ALL
 
@@ -73,34 +73,34 @@ async def test_a_controller_that_only_the_leader_reaches_is_still_asked(autojump
 
 
 @pytest.mark.parametrize("address", ["c:1", "new:1"])
-async def test_a_new_controller_outweighs_the_old_leader_at_the_next_poll(idle, address):
+async def test_a_new_controller_outweighs_the_old_leader_at_the_next_poll(autojump_clock, idle, address):
     idle.replies |= {"a:1": leader(hears=None if address in ALL else ALL), address: leader(epoch=1, retired=True)}
     idle.caller.know([address], replace=False)
     with pytest.raises(Retired):
         await idle.poll()
 
 
-async def test_a_silent_leader_delays_new_tokens_no_longer_than_asking_all_does(idle):
+async def test_a_silent_leader_delays_new_tokens_no_longer_than_asking_all_does(autojump_clock, idle):
     idle.replies |= {"a:1": None, "b:1": leader(tokens=["new"], hears=None)}
     with trio.fail_after(ALL_S + 0.01):
         await idle.poll()
     assert idle.tokens[-1] == ["new"]
 
 
-async def test_a_slow_new_controller_is_heard_at_once_after_a_slow_leader(idle):
+async def test_a_slow_new_controller_is_heard_at_once_after_a_slow_leader(autojump_clock, idle):
     idle.replies["c:1"], idle.delays = leader(epoch=1, retired=True), {"a:1": 0.25, "c:1": 0.9}
     with pytest.raises(Retired):
         await idle.poll()
 
 
-async def test_on_slow_links_a_poll_takes_one_round_trip(idle):
+async def test_on_slow_links_a_poll_takes_one_round_trip(autojump_clock, idle):
     idle.delays = dict.fromkeys(ALL, 0.3)
     await idle.poll()
     with trio.fail_after(0.31):
         await idle.poll()
 
 
-async def test_addresses_are_asked_for_as_soon_as_they_change(idle, nursery):
+async def test_addresses_are_asked_for_as_soon_as_they_change(autojump_clock, idle, nursery):
     stored = []
     book = SimpleNamespace(controllers=ALL, set_controllers=stored.append)
     replica = SimpleNamespace(book=book, rpc=idle, level=SimpleNamespace(committed=lambda: LEVEL))

@@ -427,7 +427,7 @@ NAMES += [b"MULTI", b"EXEC", b"WATCH", b"DISCARD", b"UNWATCH", b"EVAL"]
 SCRIPT_CALLS = st.tuples(st.just(b"EVALSHA"), st.sampled_from(sorted(SCRIPTS)), st.sampled_from(["0", "1"]))
 
 
-@settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     st.lists(st.tuples(st.sampled_from(NAMES).map(lambda name: (name,)) | SCRIPT_CALLS, st.lists(WORDS, max_size=5)))
 )

@@ -167,7 +167,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
             await kv.put_many({f"row {number}": bytes(1000) for number in range(300)})
         return writer
 
-    with ProcessCluster(tmp_path_factory.mktemp("attacked"), ctrl_peers=1, groups=1, replicas=3, shards=1) as cluster:
+    # The attacked peer must stay the leader, also if a busy machine lets it wait for longer than the usual timeout.
+    layout = {"ctrl_peers": 1, "groups": 1, "replicas": 3, "shards": 1, "election_timeout_ms": 2000}
+    with ProcessCluster(tmp_path_factory.mktemp("attacked"), **layout) as cluster:
         yield Target(cluster, trio.run(prepare))
 
 

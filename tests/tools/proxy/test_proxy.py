@@ -16,6 +16,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.common.cuts import between
 from shardkv.tools.proxy import CUT, PERFECT, Conditions, Proxy, open_proxy
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests, TcpWorld, play_tcp
+from tests.support.waiting import eventually
 
 SHORT_S = 0.1
 """The deadline of calls that shall have no answer."""
@@ -78,9 +79,11 @@ def test_a_cut_there_loses_the_request_a_cut_back_the_reply_and_the_connection_s
         await net.call("a", "first")
         net.proxy.set("c", "a", CUT)
         assert (await net.fails("a", "there", timeout_s=SHORT_S)).sent
+        await eventually(lambda: net.proxy.link("c", "a").dropped)
         net.proxy.set("c", "a", PERFECT)
         net.proxy.set("a", "c", CUT)
         assert (await net.fails("a", "back", timeout_s=SHORT_S)).sent
+        await eventually(lambda: net.proxy.link("a", "c").dropped)
         net.proxy.mend()
         assert await net.call("a", "last") == ["last"]
         assert [request.args[0] for request in net.requests["a"].taken] == ["first", "back", "last"]

@@ -1,0 +1,27 @@
+"""A plugin that keeps real time out of tests in two places where it gets in unnoticed: Hypothesis and Trio's fixtures."""
+
+import inspect
+
+import pytest
+
+CLOCKS = {"autojump_clock", "mock_clock"}
+
+
+def pytest_collection() -> None:
+    """By default, Hypothesis fails a test if an example takes 200 ms, or if drawing examples is slow. This comes before the
+    test files are imported, because `@settings` copies the profile that is loaded then."""
+    from hypothesis import HealthCheck, settings
+
+    settings.register_profile("any speed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    settings.load_profile("any speed")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """pytest-trio uses a virtual clock only if it is an argument of the test itself. If only a fixture asks for it, the test
+    runs in real time, and passes until the machine is busy."""
+    if not isinstance(item, pytest.Function):
+        return
+    clocks = CLOCKS.intersection(item.fixturenames)
+    if clocks and clocks.isdisjoint(inspect.signature(item.function).parameters):
+        pytest.fail(f"this test would run in real time: add {min(clocks)} to its own arguments", pytrace=False)
