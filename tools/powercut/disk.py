@@ -14,6 +14,8 @@ An `Atom` is one thing that may be found in an older version. A `Choice` says wh
 from __future__ import annotations
 
 import hashlib
+import os
+import stat
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -26,6 +28,8 @@ from shardkv.tools.powercut.rules import SECTOR_BYTES, TOO_MUCH, lengths, stored
 
 ROOT = 0
 """The node of the directory that is recorded. It is durable from the start."""
+SOCKET = "\0socket"
+"""The file of a Unix socket counts as a symbolic link with this target, which no real link can have."""
 
 
 class Moment(Enum):
@@ -40,10 +44,11 @@ BEGIN, END = Moment.BEGIN, Moment.END
 
 @dataclass(frozen=True, slots=True)
 class New:
-    """A file or directory that did not exist. It has no name yet."""
+    """A file or directory that did not exist. It has no name yet. With a `target`, it is a symbolic link."""
 
     node: int
     is_directory: bool
+    target: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,9 +192,11 @@ class Contents(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """What is found after a crash: the contents of each file by its path, None for a directory."""
+    """What is found after a crash: the contents of each file by its path, a link's target, or None for a directory."""
 
-    entries: Mapping[str, Contents | None]
+    entries: Mapping[str, Contents | str | None]
+    hard_links: Mapping[str, str] = field(default_factory=dict, compare=False)
+    """Only from `read`: for each further name of a file, its first one."""
 
     @property
     def digest(self) -> str:
@@ -197,24 +204,32 @@ class Tree:
         found = hashlib.blake2b(digest_size=16)
         for path in sorted(self.entries):
             file = self.entries[path]
+            if isinstance(file, str):
+                found.update(f"{path}\0{file!r}\0".encode())
+                continue
             found.update(f"{path}\0{file and (file.size_bytes, len(file.data))}\0".encode())
             found.update(file.data if file else b"")
         return found.hexdigest()
 
     @classmethod
     def read(cls, folder: Path) -> Tree:
-        """What is in a folder now. Symbolic links and the like are left out."""
-        entries: dict[str, Contents | None] = {}
-        for path in sorted(folder.rglob("*")):
-            if path.is_symlink():
-                continue
+        """What is in a folder now. Named pipes and devices are left out."""
+        entries: dict[str, Contents | str | None] = {}
+        first, hard_links = dict[int, str](), {}
+        for path in sorted(folder.rglob("*"), key=str):
             name = path.relative_to(folder).as_posix()
-            if path.is_dir():
+            if path.is_symlink():
+                entries[name] = str(path.readlink())
+            elif path.is_socket():
+                entries[name] = SOCKET
+            elif path.is_dir():
                 entries[name] = None
             elif path.is_file():
                 data = path.read_bytes()
                 entries[name] = Contents(data.rstrip(b"\0"), len(data))
-        return cls(entries)
+                if (other := first.setdefault(path.stat().st_ino, name)) != name:
+                    hard_links[name] = other
+        return cls(entries, hard_links)
 
     def write(self, folder: Path) -> None:
         """Make it in a folder that is not there. Zeros at the end of a file take no room."""
@@ -224,9 +239,20 @@ class Tree:
             if file is None:
                 (folder / path).mkdir()
                 continue
+            if isinstance(file, str):
+                make_link(folder / path, file)
+                continue
             with (folder / path).open("wb") as stream:
                 stream.write(file.data)
                 stream.truncate(file.size_bytes)
+
+
+def make_link(path: Path, target: str) -> None:
+    """Make a symbolic link, or for `SOCKET` the file of a socket on which nobody listens."""
+    if target == SOCKET:
+        os.mknod(path, stat.S_IFSOCK | 0o755)
+    else:
+        path.symlink_to(target)
 
 
 class Disk:
@@ -235,6 +261,7 @@ class Disk:
     def __init__(self) -> None:
         self.files: dict[int, File] = {}
         self.directories: dict[int, Directory] = {ROOT: Directory()}
+        self.links: dict[int, str] = {}
         self.gaps: set[str] = set()
         self.unsynced_targets: set[int] = set()
         """See `rules`."""
@@ -254,8 +281,10 @@ class Disk:
 
     def _begin(self, call: int, action: Action) -> None:
         match action:
-            case New(node, is_directory):
-                if is_directory:
+            case New(node, is_directory, target):
+                if target:
+                    self.links[node] = target
+                elif is_directory:
                     self.directories[node] = Directory()
                 else:
                     self.files[node] = File()
@@ -278,7 +307,7 @@ class Disk:
                 beside = self._covered.get(call, frozenset())
                 if node in self.files:
                     self._settle_file(self.files[node], lambda other: other < call and other not in beside)
-                else:
+                elif node in self.directories:
                     self._settle_names(node, beside, call)
             case _:
                 pass
@@ -393,11 +422,13 @@ class Disk:
         """The state with these versions."""
         return Tree(dict(self._walk("", ROOT, choice)))
 
-    def _walk(self, prefix: str, node: int, choice: Choice) -> Iterator[tuple[str, Contents | None]]:
+    def _walk(self, prefix: str, node: int, choice: Choice) -> Iterator[tuple[str, Contents | str | None]]:
         for name, child in sorted(self._names(node, choice).items()):
             path = prefix + name
             if child in self.files:
                 yield path, self._contents(child, choice)
+            elif child in self.links:
+                yield path, self.links[child]
             else:
                 yield path, None
                 yield from self._walk(f"{path}/", child, choice)

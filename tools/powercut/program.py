@@ -19,7 +19,7 @@ from typing import Any
 from shardkv.tools.cluster.processes import last_line
 from shardkv.tools.powercut.campaign import PATIENCE_S, Recorded
 from shardkv.tools.powercut.disk import BEGIN, Disk, Mark, Names, Recording, Resize, Step, Tree, Write
-from shardkv.tools.powercut.recording import BadTrace, read_recording, record
+from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace, read_recording, record
 
 FILES_BYTES_MAX = 16 << 20
 """How much the folder of a program may hold. All of it is written once for each state."""
@@ -95,9 +95,8 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
         recording = read_recording(trace, root, before=before)
         if not any(isinstance(step.action, Write | Resize | Names) for step in recording.steps[recording.before :]):
             raise BadTrace("the program changed no file in this folder, so a power cut cannot harm it")
-        recorded = Recorded(
-            program[0], seed, recording, PrintedSoFar, partial(CommandCheck, check), _outside(recording)
-        )
+        gaps = (*_outside(recording), *_unrecorded(recording, root))
+        recorded = Recorded(program[0], seed, recording, PrintedSoFar, partial(CommandCheck, check), gaps)
         _check_without_cut(recorded, Path(working) / "whole" / root.name)
         return recorded
 
@@ -107,6 +106,22 @@ def _outside(recording: Recording) -> tuple[str, ...]:
     files = [repr(path) for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
     named = ", ".join(files[:MOST_NAMED]) + f" and {len(files) - MOST_NAMED} more" * (len(files) > MOST_NAMED)
     return (f"the loss of {named}, which the program changed outside of its copy (use relative paths)",) * bool(files)
+
+
+def _unrecorded(recording: Recording, root: Path) -> tuple[str, ...]:
+    """The gap for files that the program has left otherwise than the recording says."""
+    disk = Disk()
+    for step in recording.steps:
+        disk.take(step)
+    if sum(file.newest_size_bytes for file in disk.files.values()) > 4 * FILES_BYTES_MAX:
+        return ()  # sparse files can be too large to read
+    try:
+        real = Tree.read(root)
+    except PermissionError:
+        return ()
+    names = sorted({name for name, _ in disk.left({}).entries.items() ^ real.entries.items()})
+    wrong = [name for name in names if not name.endswith(SHARED_FILES)][:1]
+    return tuple(f"the changes of {name!r}, which ends up otherwise than the recording says" for name in wrong)
 
 
 def _check_without_cut(recorded: Recorded, root: Path) -> None:
@@ -139,7 +154,17 @@ def _copy(folder: Path, root: Path) -> None:
             f"{folder} has {size >> 20} MiB of files, and all are copied for each state: run this in a folder with at most "
             f"{FILES_BYTES_MAX >> 20} MiB"
         )
-    shutil.copytree(folder, root, symlinks=True, ignore=_left_out)
+    first: dict[tuple[int, int], str] = {}
+
+    def copy(source: str, target: str) -> None:
+        """Hard links stay hard links."""
+        status = Path(source).stat()
+        if (other := first.setdefault((status.st_dev, status.st_ino), target)) == target:
+            shutil.copy2(source, target)
+        else:
+            os.link(other, target)
+
+    shutil.copytree(folder, root, symlinks=True, ignore=_left_out, copy_function=copy)
 
 
 def _files(folder: Path) -> Iterator[Path]:

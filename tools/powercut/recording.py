@@ -1,9 +1,9 @@
 """Records what a program does to its files: runs it under strace, and turns the trace into a `Recording`.
 
 All processes of the program are followed, with what each of their descriptors stands for. What the model of a disk
-does not have is refused with a `BadTrace`, not passed over: files that are written through memory, renames out of the
-folder, symbolic links. Some calls are answered with ENOSYS, so that the program writes in the usual way instead: see
-`REFUSED`.
+does not have is refused with a `BadTrace`, not passed over: files that are written through memory or by `splice`,
+renames out of the folder, new symbolic links. Some calls are answered with ENOSYS, so that the program writes in the usual
+way instead: see `REFUSED`.
 
 A line of the trace is `PID name(arguments) = result`. If another thread came between, it has two halves: `PID name(arguments
 <unfinished ...>` and `PID <... name resumed>rest) = result`. All strings are in hex (`-xx`), so that no argument has a comma,
@@ -17,6 +17,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -24,7 +25,9 @@ from shardkv.tools.powercut.disk import (
     BEGIN,
     END,
     ROOT,
+    SOCKET,
     Action,
+    Contents,
     Mark,
     Names,
     New,
@@ -40,12 +43,12 @@ from shardkv.tools.powercut.disk import (
 FILES = (
     *("open", "openat", "openat2", "creat", "close", "close_range", "dup", "dup2", "dup3", "fcntl", "ioctl"),
     *("lseek", "read", "readv", "write", "writev", "pwrite64", "pwritev", "pwritev2"),
-    *("fsync", "fdatasync", "sync", "syncfs", "mmap"),
+    *("fsync", "fdatasync", "sync", "syncfs", "mmap", "splice", "bind"),
     *("truncate", "ftruncate", "fallocate"),
     *("mkdir", "mkdirat", "rename", "renameat", "renameat2", "unlink", "unlinkat", "rmdir"),
     *("link", "linkat", "symlink", "symlinkat", "chdir", "fchdir"),
 )
-PROCESSES = ("clone", "clone3", "fork", "vfork", "execve")
+PROCESSES = ("clone", "clone3", "fork", "vfork", "execve", "execveat")
 SOCKETS = ("accept", "accept4", "connect", "sendto", "sendmsg", "recvfrom", "recvmsg", "socket")
 REFUSED = ("sendfile", "copy_file_range", "io_uring_setup", "io_setup")
 """Calls that write to files in ways that a trace does not show. Programs must be able to do without them."""
@@ -140,6 +143,7 @@ SHARED_FILES = ("lock.mdb", "-shm")
 """Ends of the names of files that LMDB and SQLite write through memory. After a crash they make them anew."""
 
 _STANDARD_OUTPUT = 1
+_DESCRIPTOR = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
 _READS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
 
 
@@ -150,7 +154,10 @@ def strace_command(
     strace = shutil.which("strace")
     if strace is None:
         raise FileNotFoundError("strace is not installed: it records the system calls (Debian: apt-get install strace)")
-    wanted = ",".join((*FILES, *PROCESSES, *REFUSED, *also, *(SOCKETS if sockets else ())))
+    names = (*FILES, *PROCESSES, *REFUSED, *also, *(SOCKETS if sockets else ()))
+    wanted = ",".join(
+        name if name[0] == "%" else f"?{name}" for name in names
+    )  # newer processors lack some, such as open
     without_data = "readv" if sockets else "read,readv"  # what comes from a file is not needed
     target = ["-p", str(command)] if isinstance(command, int) else ["-qq", "--seccomp-bpf", "--", *command]
     return [strace, *OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), *target]
@@ -239,6 +246,31 @@ class _Process:
         self.private.discard(descriptor)
 
 
+def _write_flags(call: Call) -> set[str]:
+    """The flags of `pwritev2`. An older strace has no name for RWF_NOAPPEND, and prints 0x20."""
+    return set(re.findall(r"\w+", call.arguments.rpartition(", ")[2])) if call.name == "pwritev2" else set()
+
+
+def _appends(opened: _Open, call: Call) -> bool:
+    flags = _write_flags(call)
+    return "RWF_APPEND" in flags or (opened.append and not flags & {"RWF_NOAPPEND", "0x20"})
+
+
+def _subject(action: Action) -> int | None:
+    """The node that an action makes, changes or syncs."""
+    return (
+        action.file if isinstance(action, Write | Resize) else action.node if isinstance(action, New | Sync) else None
+    )
+
+
+def _device(path: str) -> int | None:
+    """The file system of a path, or of the directory that it was in."""
+    for place in (Path(path), *Path(path).parents) if path.startswith("/") else ():
+        with suppress(OSError):
+            return place.stat().st_dev
+    return None
+
+
 class _Watcher:
     def __init__(self, root: str, marks: str | None, first: _Process) -> None:
         self.steps: list[Step] = []
@@ -250,7 +282,10 @@ class _Watcher:
         self._nodes = ROOT
         self._paths: dict[str, int] = {}
         self._sizes: dict[int, int] = {}
-        self._links: set[str] = set()
+        self.targets: dict[int, str] = {}
+        """Of symbolic links, by node."""
+        self._links: dict[str, str] = {}  # targets by path, of those that have no node: new ones, and those outside
+        self._unnamed: dict[int, bool] = {}  # the files of O_TMPFILE, and whether each is written through memory
         self._first = first
         self._processes: dict[int, _Process] = {}  # by thread
         self._process = first  # whose call it is
@@ -265,8 +300,13 @@ class _Watcher:
         actions: list[Action] = []
         for path in sorted(before.entries):
             contents = before.entries[path]
-            actions += self._make(f"{self._root}/{path}", contents is None)
-            if contents is not None:
+            if path in before.hard_links:
+                actions += self._name(f"{self._root}/{path}", self._node(f"{self._root}/{before.hard_links[path]}"))
+                continue
+            actions += self._make(
+                f"{self._root}/{path}", contents is None, contents if isinstance(contents, str) else ""
+            )
+            if isinstance(contents, Contents):
                 actions += [Write(self._nodes, 0, contents.data), *self._resized(self._nodes, contents.size_bytes)]
         actions += [Sync(node) for node in range(self._nodes + 1)] if actions else []
         for number, action in enumerate(actions, -len(actions)):
@@ -298,7 +338,7 @@ class _Watcher:
         elif name.startswith(("rename", "link")):
             path = self._two_paths(call)[1]
         elif name in ("creat", "truncate") or (name.startswith("open") and re.search("O_TRUNC|O_EXCL", arguments)):
-            path = self._path(call)
+            path = "" if "O_TMPFILE" in arguments else self._path(call)
         if path and not self._is_inside(f"{path}/") and not re.match("/(dev(?!/shm/)|proc|sys)/", path):
             self.outside.add(path)
         self._note_outside_folder(call)
@@ -317,8 +357,11 @@ class _Watcher:
 
     def end(self) -> None:
         """The program has ended. Some programs make a symbolic link only to see whether that works."""
-        if self._links:
-            raise BadTrace(f"{min(self._links)} is a symbolic link: that is not modelled")
+        for path in sorted(filter(self._is_inside, self._links)):
+            self._node(path)
+        for node in self._unnamed:  # no crash leaves a file that never got a name
+            self._sizes[node] = 0
+        self.steps = [step for step in self.steps if _subject(step.action) not in self._unnamed]
 
     # --- processes ---------------------------------------------------------------------------------------------------
 
@@ -332,6 +375,8 @@ class _Watcher:
         for descriptor in list(self._process.private):
             self._process.close(descriptor)
 
+    _on_execveat = _on_execve
+
     def _on_chdir(self, call: Call) -> None:
         self._process.folder = self._path(call)
 
@@ -342,22 +387,59 @@ class _Watcher:
     # --- names -------------------------------------------------------------------------------------------------------
 
     def _path(self, call: Call, which: int = 0) -> str:
-        """Argument `which` that is a path, made absolute."""
-        text = os.fsdecode(call.strings()[which])
+        """Argument `which` that is a path, made absolute, with symbolic links followed as the call follows them."""
+        text, base, folder = os.fsdecode(call.strings()[which]), call.arguments.partition(", ")[0], self._process.folder
+        if base.isdigit() and not text:  # AT_EMPTY_PATH
+            return f"/proc/self/fd/{base}"
         if text.startswith("/"):
-            return os.path.normpath(text)
-        base = call.arguments.partition(", ")[0]
-        folder = self._process.folder
-        if base.isdigit():
-            opened = self._process.files.get(int(base))
-            folder = opened.path if opened else ""
-        return os.path.normpath(f"{folder}/{text}") if folder else ""
+            folder = "/"
+        elif base.isdigit():
+            folder = self._process.files.get(int(base), _Open()).path
+        follows = call.name.startswith(("open", "creat", "truncate", "chdir")) and "O_NOFOLLOW" not in call.arguments
+        follows |= "AT_SYMLINK_FOLLOW" in call.arguments
+        return self._resolve(f"{folder}/{text}", follows) if folder else ""
+
+    def _resolve(self, path: str, follows_last: bool) -> str:
+        done, parts = "/", [part for part in path.split("/") if part]
+        for _ in range(10_000):
+            if not parts:
+                return done
+            path = os.path.normpath(f"{done.rstrip('/')}/{parts.pop(0)}")
+            if (parts or follows_last) and (target := self._target(path, is_last=not parts)):
+                done, parts = "/" if target[0] == "/" else done, [*filter(None, target.split("/")), *parts]
+            else:
+                done = path
+        raise BadTrace("the program used a loop of symbolic links")
+
+    def _target(self, path: str, *, is_last: bool) -> str:
+        """Where a symbolic link points. Those outside of the root are taken as they are after the recording."""
+        if self._is_inside(path):
+            target = self._links.get(path) or self.targets.get(self._paths.get(path, -1), "")
+            return "" if target == SOCKET else target
+        if path == "/proc/self/cwd":
+            return self._process.folder
+        if f"{path}/".startswith("/proc/"):
+            return "" if is_last else self._reopened(path).path
+        if path not in self._links:
+            self._links[path] = ""
+            with suppress(OSError):
+                self._links[path] = "" if f"{self._root}/".startswith(f"{path}/") else str(Path(path).readlink())
+        return self._links[path]
+
+    def _reopened(self, path: str) -> _Open:
+        """The open file that a path like /proc/self/fd/3 stands for."""
+        if not (match := _DESCRIPTOR.fullmatch(path)):
+            return _Open()
+        process = self._processes.get(int(match[1])) if match[1].isdigit() else self._process
+        return process.files.get(int(match[2]), _Open()) if process else _Open()
 
     def _is_inside(self, path: str) -> bool:
         return path.startswith(self._root + "/")
 
     def _node(self, path: str) -> int:
         """The file or directory at a path under the root."""
+        if path in self._links:
+            raise BadTrace(f"{path} is a symbolic link that the program has made: that is not modelled")
         if path not in self._paths:
             raise BadTrace(f"{path} was there before the recording began, or is not an ordinary file")
         return self._paths[path]
@@ -369,14 +451,24 @@ class _Watcher:
         parent, _, name = path.rpartition("/")
         return (ROOT if parent == self._root else self._node(parent)), name
 
-    def _make(self, path: str, is_directory: bool) -> list[Action]:
-        where = self._parent(path)
-        if where is None:
+    def _make(self, path: str, is_directory: bool, target: str = "") -> list[Action]:
+        if not self._is_inside(path):
             return []
+        new = self._new(is_directory, target)
+        return [new, *self._name(path, new.node)]
+
+    def _new(self, is_directory: bool, target: str = "") -> New:
         self._nodes += 1
-        node = self._paths[path] = self._nodes
-        self._sizes[node] = 0
-        return [New(node, is_directory), Names(where[0], ((where[1], node),))]
+        self._sizes[self._nodes] = 0
+        if target:
+            self.targets[self._nodes] = target
+        return New(self._nodes, is_directory, target)
+
+    def _name(self, path: str, node: int) -> list[Action]:
+        where = self._parent(path)
+        assert where is not None
+        self._paths[path] = node
+        return [Names(where[0], ((where[1], node),))]
 
     def _on_mkdir(self, call: Call) -> list[Action]:
         return self._make(self._path(call), True)
@@ -389,7 +481,7 @@ class _Watcher:
         if where is None:
             return []
         if path in self._links:
-            self._links.remove(path)
+            del self._links[path]
             return []
         self._node(path)
         del self._paths[path]
@@ -402,11 +494,13 @@ class _Watcher:
         source, target = self._parent(old), self._parent(new)
         if source is None and target is None:
             return []
-        if source is None or target is None or "RENAME_EXCHANGE" in call.arguments:
+        if "RENAME_EXCHANGE" in call.arguments:
+            raise BadTrace(f"{old} and {new} were swapped: RENAME_EXCHANGE is not modelled")
+        if source is None or target is None:
             raise BadTrace(f"{old} was renamed to {new}: only renames inside the recorded folder are modelled")
-        if old == new:
+        if (node := self._node(old)) == self._paths.get(new):  # also two hard links of one file both stay
             return []
-        node = self._node(old)
+        self._links.pop(new, None)
         del self._paths[old]
         for path in [path for path in self._paths if path.startswith((new + "/",)) or path == new]:
             del self._paths[path]
@@ -416,6 +510,9 @@ class _Watcher:
         for opened in {id(each): each for process in self._all() for each in process.files.values()}.values():
             if opened.path == old or opened.path.startswith(old + "/"):
                 opened.path = new + opened.path.removeprefix(old)
+        for process in self._all():
+            if f"{process.folder}/".startswith(old + "/"):
+                process.folder = new + process.folder.removeprefix(old)
         if source[0] == target[0]:
             return [Names(source[0], ((source[1], None), (target[1], node)))]
         return [Names(target[0], ((target[1], node),), source[0]), Names(source[0], ((source[1], None),), target[0])]
@@ -430,24 +527,25 @@ class _Watcher:
         if "at" not in call.name:
             return self._path(call, 0), self._path(call, 1)
         _, second = call.arguments.split('", ', 1)
-        return self._path(call), self._path(replace(call, arguments=second))
+        return self._path(call), self._path(replace(call, arguments=second.replace("AT_SYMLINK_FOLLOW", "")))
 
     def _on_link(self, call: Call) -> list[Action]:
         old, new = self._two_paths(call)
-        target = self._parent(new)
-        if target is None and not self._is_inside(old):
+        node = self._node(old) if self._is_inside(old) else self._reopened(old).node
+        if node is None and not self._is_inside(new):
             return []
-        if target is None or not self._is_inside(old):
+        if node is None or not self._is_inside(new):
             raise BadTrace(f"{old} was linked to {new}: only links inside the recorded folder are modelled")
-        self._paths[new] = self._node(old)
-        return [Names(target[0], ((target[1], self._paths[new]),))]
+        if self._unnamed.pop(node, False):
+            raise BadTrace(f"{new} is written through memory: that cannot be recorded")
+        return self._name(new, node)
 
     _on_linkat = _on_link
 
     def _on_symlink(self, call: Call) -> list[Action]:
         where = call.arguments.partition(", ")[2]
         if self._is_inside(path := self._path(replace(call, arguments=where))):
-            self._links.add(path)
+            self._links[path] = os.fsdecode(call.strings()[0])
         return []
 
     _on_symlinkat = _on_symlink
@@ -458,18 +556,24 @@ class _Watcher:
         path = self._path(call)
         flags = call.arguments.rpartition('"')[2] if call.name != "creat" else "O_CREAT|O_WRONLY|O_TRUNC"
         opened = _Open(path=path, append="O_APPEND" in flags, synced="O_DSYNC" in flags or "O_SYNC" in flags)
-        opened.marks = path == self._marks
+        again = self._reopened(path)
+        opened.marks = path == self._marks or again.marks
         actions: list[Action] = []
-        if path == self._root:
+        if "O_TMPFILE" in flags:
+            opened.path = f"{path}/(a file without a name)"
+            if self._is_inside(opened.path):
+                actions.append(new := self._new(False))
+                opened.node, self._unnamed[new.node] = new.node, False
+        elif again.node is not None:
+            opened.node, opened.path = again.node, again.path
+        elif path == self._root:
             opened.node = ROOT
         elif self._is_inside(path):
-            if "O_TMPFILE" in flags:
-                raise BadTrace("a file without a name was made (O_TMPFILE): that is not modelled")
             if path not in self._paths and "O_CREAT" in flags:
                 actions = self._make(path, False)
             opened.node = self._node(path)
-            if "O_TRUNC" in flags:
-                actions += self._resized(opened.node, 0)
+        if opened.node is not None and "O_TRUNC" in flags:
+            actions += self._resized(opened.node, 0)
         self._opening[call.number] = opened, "O_CLOEXEC" in flags
         return actions
 
@@ -495,6 +599,8 @@ class _Watcher:
     def _on_fcntl(self, call: Call) -> None:
         if "F_DUPFD" in call.arguments:
             self._on_dup(call)
+        elif "F_SETFL" in call.arguments and (opened := self._process.files.get(call.descriptor())):
+            opened.append = "O_APPEND" in call.arguments  # Linux ignores O_SYNC and O_DSYNC here
         elif "F_SETFD" in call.arguments:
             self._set_private(call.descriptor(), "FD_CLOEXEC" in call.arguments)
 
@@ -532,24 +638,29 @@ class _Watcher:
             return [Mark(line) for line in data.decode(errors="replace").splitlines(keepends=True)]
         if opened.socket is not None:
             return [Talk(opened.socket, True, data)]
-        at = self._sizes[opened.node or 0] if opened.append else opened.offset
+        at = self._sizes[opened.node or 0] if _appends(opened, call) else opened.offset
         opened.offset = at + len(data)
-        return self._written(opened, at, data)
+        return self._written(opened, at, data, call)
 
     _on_writev = _on_write
 
     def _on_pwrite64(self, call: Call) -> list[Action]:
+        if (offset := call.numbers_after_strings()[1]) == -1:  # pwritev2 then writes at the file's position
+            return self._on_write(call)
         opened = self._process.files.get(call.descriptor())
         if opened is None or opened.node is None:
             return []
-        return self._written(opened, call.numbers_after_strings()[1], b"".join(call.strings())[: call.result])
+        at = self._sizes[opened.node] if _appends(opened, call) else offset  # Linux appends, whatever the offset
+        return self._written(opened, at, b"".join(call.strings())[: call.result], call)
 
     _on_pwritev = _on_pwritev2 = _on_pwrite64
 
-    def _written(self, opened: _Open, at: int, data: bytes) -> list[Action]:
+    def _written(self, opened: _Open, at: int, data: bytes, call: Call | None = None) -> list[Action]:
         assert opened.node is not None
-        self._sizes[opened.node] = max(self._sizes[opened.node], at + len(data))
-        return [Write(opened.node, at, data, opened.synced)]
+        if data:
+            self._sizes[opened.node] = max(self._sizes[opened.node], at + len(data))
+        is_synced = opened.synced or bool(call and {"RWF_DSYNC", "RWF_SYNC"} & _write_flags(call))
+        return [Write(opened.node, at, data, is_synced)]
 
     def _on_ftruncate(self, call: Call) -> list[Action]:
         opened = self._process.files.get(call.descriptor())
@@ -587,13 +698,27 @@ class _Watcher:
         opened = self._process.files.get(int(descriptor))
         if opened is None or opened.node is None or "MAP_SHARED" not in flags or "PROT_WRITE" not in protection:
             return
-        if not opened.path.endswith(SHARED_FILES):
+        if opened.node in self._unnamed:
+            self._unnamed[opened.node] = True
+        elif not opened.path.endswith(SHARED_FILES):
             raise BadTrace(f"{opened.path} is written through memory: that cannot be recorded")
 
     def _on_sync(self, call: Call) -> list[Action]:
         return [Sync(node) for node in range(self._nodes + 1)]
 
-    _on_syncfs = _on_sync
+    def _on_syncfs(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor(), _Open())
+        is_ours = opened.node is not None or _device(opened.path) == _device(self._root)
+        return self._on_sync(call) if is_ours else []
+
+    def _on_splice(self, call: Call) -> None:
+        source, offset, target, *_ = call.arguments.split(", ")
+        opened = self._process.files.get(int(target), _Open())
+        if opened.marks or opened.node is not None:
+            name = opened.path or "the standard output"
+            raise BadTrace(f"{name} is not as the recording says: a trace lacks the bytes that splice has written")
+        if offset == "NULL" and (read := self._process.files.get(int(source))):
+            read.offset += call.result
 
     # --- sockets -----------------------------------------------------------------------------------------------------
 
@@ -603,6 +728,13 @@ class _Watcher:
         return [Talk(self._sockets, True, b"")]
 
     _on_accept = _on_accept4 = _on_socket
+
+    def _on_bind(self, call: Call) -> list[Action]:
+        _, has_path, rest = call.arguments.partition('sun_path="')
+        if not has_path:
+            return []
+        self._created.add(path := self._path(replace(call, arguments=f'"{rest}')))
+        return self._make(path, False, SOCKET)
 
     _on_sendto = _on_sendmsg = _on_write
 

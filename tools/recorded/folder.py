@@ -15,6 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
+from shardkv.tools.powercut.disk import SOCKET, make_link
 from shardkv.tools.powercut.program import FILES_BYTES_MAX
 from shardkv.tools.recorded.functions import refusal
 
@@ -22,7 +23,7 @@ _ENDINGS = (signal.SIGTERM, signal.SIGHUP)
 
 
 class Entry(NamedTuple):
-    """A file (bytes), a symbolic link (str) or a directory (None). Hard links have the same `inode`."""
+    """A file (bytes), a symbolic link or `SOCKET` (str) or a directory (None). Hard links have the same `inode`."""
 
     content: bytes | str | None
     inode: int
@@ -60,6 +61,8 @@ def borrowed(folder: Path) -> Iterator[Tree]:
         raise ValueError(f"check_crashes: folder must be a directory that exists, like tmp_path, not {str(folder)!r}")
     _refuse_if_in_use(folder)
     before, mode, undo = read_tree(folder), folder.stat().st_mode, ExitStack()
+    for name in (name for name, entry in before.items() if entry.content == SOCKET):
+        raise refusal(f"{folder / name} is a socket, whose server a copy would lack. Start the server in `setup`")
     with _terminating_in_order():
         try:
             with _uninterrupted():
@@ -168,6 +171,8 @@ def read_tree(folder: Path) -> Tree:
             paths += sorted(path.iterdir())
         elif stat.S_ISLNK(status.st_mode):
             content = os.readlink(path)
+        elif stat.S_ISSOCK(status.st_mode):
+            content = SOCKET
         elif stat.S_ISREG(status.st_mode):
             content = path.read_bytes()
         else:
@@ -190,7 +195,7 @@ def _write_entries(folder: Path, tree: Tree, *real: Tree) -> None:
         if content is None:
             path.mkdir()
         elif isinstance(content, str):
-            path.symlink_to(content)
+            make_link(path, content)
         elif first.setdefault(inode, path) is path:
             path.write_bytes(content)
         else:

@@ -87,8 +87,8 @@ class Replay:
         match action:
             case tape.New(node, True) if begins:
                 self._nodes[node] = Directory()
-            case tape.New(node) if begins:
-                target = self.watcher.targets.get(node)
+            case tape.New(node, _, target) if begins:
+                self._paths[node] = "a file without a name"
                 self._nodes[node] = Link(target) if target else File(most_versions=SWEPT_VERSIONS)
             case tape.Write() | tape.Resize() if begins or _ends_states(step):
                 self._change(step, action)

@@ -11,10 +11,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.tools.powercut.disk import Action, Mark, Moment, Names, Resize, Step, Write
+from shardkv.tools.powercut.disk import Action, Mark, Moment, Resize, Step, Write
 from shardkv.tools.powercut.program import FILES_BYTES_MAX
 from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace, Call, _Open, _Process, _Watcher, calls
-from shardkv.tools.recorded.folder import Tree, descriptors, is_in
+from shardkv.tools.recorded.folder import Tree, descriptors
 
 INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED = "ILRAE"
 """The first character of a mark. After `READY`, the program is crashed."""
@@ -44,7 +44,7 @@ def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
 class Watcher(_Watcher):
     """The fork writes its marks to the descriptor `marks`."""
 
-    also: tuple[str, ...] = ("sendto", "sendmsg", "bind")
+    also: tuple[str, ...] = ("sendto", "sendmsg")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
         super().__init__(str(folder), None, _Process(str(folder), {marks: _Open(marks=True)}))
@@ -52,13 +52,10 @@ class Watcher(_Watcher):
         """By call."""
         self.positions: dict[int, int] = {}
         """Where each call begins in the trace."""
-        self.targets: dict[int, str] = {}
-        """Of symbolic links, by node."""
         self.threads: set[int] = set()
         """Those that have made steps since `READY`."""
         self._escapes: list[str] = []
         self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
-        self._made_outside: set[str] = set()
         self._mapped: set[int | None] = set()
         logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
         self._output = {getattr(one, "baseFilename", "") for one in logs}
@@ -68,14 +65,11 @@ class Watcher(_Watcher):
         actions, nodes = list[Action](), dict[int, int]()
         for name, (content, inode, _) in before.items():
             path = f"{self._root}/{name}"
-            if inode in nodes and (where := self._parent(path)):
-                self._paths[path] = nodes[inode]
-                actions.append(Names(where[0], ((where[1], nodes[inode]),)))
+            if inode in nodes:
+                actions += self._name(path, nodes[inode])
                 continue
-            actions += self._make(path, content is None)
-            if isinstance(content, str):
-                self.targets[self._nodes] = content
-            elif content is not None:
+            actions += self._make(path, content is None, content if isinstance(content, str) else "")
+            if isinstance(content, bytes):
                 nodes[inode] = self._nodes
                 actions += self._written(_Open(self._nodes), 0, content)
         return actions
@@ -90,6 +84,7 @@ class Watcher(_Watcher):
                 threads[call.number] = call.thread
                 if self.steps[-1].action not in (Mark(READY), Mark(RETURNED)):
                     self.threads.add(call.thread)
+        self.end()
         self._marked[0].sort()
         self.lines = {call: self.line_at(thread, self.positions[call]) for call, thread in threads.items()}
         if max(self._sizes.values(), default=0) > FILES_BYTES_MAX:
@@ -138,45 +133,13 @@ class Watcher(_Watcher):
         paths = [path for path in sorted(self.outside - self._output) if path[0] == "/" and "__pycache__" not in path]
         return [*(f"wrote {path}" for path in paths if Path(path).is_file()), *self._escapes]
 
-    def _path(self, call: Call, which: int = 0) -> str:
-        follows = call.name.startswith(("open", "creat", "truncate", "chdir"))
-        done, parts = "", super()._path(call, which).split("/")[1:]
-        for _ in range(1000):
-            if not parts:
-                return done
-            path, target = os.path.normpath(f"{done.rstrip('/')}/{parts.pop(0)}"), None
-            if self._is_inside(path):
-                target = self.targets.get(self._paths.get(path, -1))
-            elif not is_in("/proc", path):
-                with suppress(OSError):
-                    target = os.readlink(path)
-            if target and (parts or follows):
-                done, parts = "" if target.startswith("/") else done, target.split("/") + parts
-            else:
-                done = path
-        raise BadTrace("the program used a loop of symbolic links")
-
     def _on_symlink(self, call: Call) -> list[Action]:
-        path = self._path(replace(call, arguments=call.arguments.partition(", ")[2]))
-        if actions := self._make(path, False):
-            self.targets[self._nodes] = os.fsdecode(call.strings()[0])
-        self._made_outside.add(path)
-        return actions
-
-    def _on_open(self, call: Call) -> list[Action]:
-        if "O_TMPFILE" in call.arguments:  # it has no name, so no crash leaves it
-            return []
-        if "O_CREAT" in call.arguments:
-            self._made_outside.add(self._path(call))
-        return super()._on_open(call)
-
-    def _on_bind(self, call: Call) -> None:
-        if "sun_path" in call.arguments:
-            self._made_outside.update(map(os.fsdecode, call.strings()))
+        self._created.add(path := self._path(replace(call, arguments=call.arguments.partition(", ")[2])))
+        return self._make(path, False, os.fsdecode(call.strings()[0]))
 
     def _on_unlink(self, call: Call) -> list[Action]:
         path = self._path(call)
-        if not (self._is_inside(path) or path in self._made_outside or path in self.outside):
+        if not (self._is_inside(path) or path in self._created or path in self.outside):
             self._escapes += [f"removed {path}"] * ("AT_REMOVEDIR" not in call.arguments)
         return super()._on_unlink(call)
 
@@ -209,7 +172,6 @@ class Watcher(_Watcher):
 
     _on_symlinkat = _on_symlink
     _on_unlinkat = _on_unlink
-    _on_openat = _on_openat2 = _on_creat = _on_open
     _on_writev = _on_sendto = _on_sendmsg = _on_write
 
 
