@@ -96,7 +96,8 @@ class ThreadWriter:
     """A `Writer` with a thread. Create it inside `trio.run`, and call its methods on the event loop's thread.
 
     If a job or a commit raises, writer and engine are fenced and `on_fatal(exception)` is called once on the event
-    loop's thread. The peer must then exit. The writer does not notice if a commit on its own thread never returns:
+    loop's thread. So it is if an `on_done` raises that no caller waits for.
+    The peer must then exit. The writer does not notice if a commit on its own thread never returns:
     watch `busy_since` and `finished` for that.
 
     With `stall_s`, short jobs may run on the event loop's thread. If a commit there takes longer than `stall_s`,
@@ -276,7 +277,7 @@ class ThreadWriter:
             self._done.append((job.on_done, result))
             if self._awaited:
                 self._ended.put(None)
-            elif not self._call_soon(self._report):
+            elif not self._call_soon(self._report_guarded):
                 return
 
     def _next(self) -> _Job | None:
@@ -313,8 +314,16 @@ class ThreadWriter:
                 self._drainers.unpark_all()
             on_done(result)
 
+    def _report_guarded(self) -> None:
+        """`_report` outside of any task. There Trio would take an exception for a bug of its own, and hide it."""
+        try:
+            self._report()
+        except Exception as error:  # noqa: BLE001  # tidy: the peer's state may be half changed, so this is fatal
+            self.fence()
+            self._on_fatal(error)
+
     def _fail(self, error: BaseException) -> None:
-        self._report()
+        self._report_guarded()
         if self._fenced:
             return  # the peer is ending already, and the job may have failed because of that
         self.fence()

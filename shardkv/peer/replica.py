@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -38,7 +39,7 @@ from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import Troubles
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.store.engine import CorruptRecord, ReadTxn
+from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 
 Event = dict[str, Any]
 """Something that happened to a peer, for its log. `shardkv.tools.serve` lists the kinds."""
@@ -58,6 +59,8 @@ def die(name: str, on_event: Callable[[Event], None], error: BaseException) -> N
     last.daemon = True
     last.start()
     try:
+        if not isinstance(error, StoreError | OSError):  # a bug
+            traceback.print_exception(error)
         text = f"{name}: fatal: {error}"
         on_event({"event": "error", "text": text, "exit": FATAL_EXIT})
         sys.stderr.write(text + "\n")

@@ -74,6 +74,18 @@ async def test_a_job_that_raises_fences_and_nothing_is_reported_after_it() -> No
     writer.close()
 
 
+async def test_a_callback_that_raises_is_fatal_and_does_not_reach_trio() -> None:
+    writer, engine, fatal = made()
+    reported: list[int] = []
+    writer.submit(put(1), lambda number: {}[number])
+    writer.submit(put(2), reported.append)
+    await writer.drain()
+    assert [type(error) for error in fatal] == [KeyError] and not reported
+    with pytest.raises(EngineFenced):
+        keys(engine)
+    writer.close()
+
+
 async def test_a_commit_that_hangs_is_seen_in_what_is_finished_and_close_does_not_wait_for_ever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
