@@ -84,6 +84,12 @@ class Op:
         return f"[{self.start:.4f}..{'never' if self.end == FOREVER else f'{self.end:.4f}'}]"
 
 
+class OpWithDroppedValue(Op):
+    """An operation whose result was given to `History.end` as `value`, although only a "get" has a place for that."""
+
+    __slots__ = ()
+
+
 def _steps(steps: Any) -> str:
     """The steps of a transaction: "r x [1, 2], append y 3"."""
     parts = [step if isinstance(step, tuple) else (step,) for step in steps or ()]
@@ -170,6 +176,8 @@ class History:
         what a get has found, and `version` is the version that the answer named.
         """
         op = self._ops[number]
+        if op.op != "get" and value is not None and answer is NOT_TOLD and frozen(value) != op.value:
+            op = OpWithDroppedValue(op.client, op.op, op.key, op.value, op.version, op.start, happened=op.happened)
         self._ops[number] = replace(
             op,
             end=now,

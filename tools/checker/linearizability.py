@@ -18,7 +18,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from shardkv.tools.checker.history import FOREVER, OPS, Op, key_bytes, text_of
+from shardkv.tools.checker.history import FOREVER, NOT_TOLD, OPS, BadHistory, Op, OpWithDroppedValue, key_bytes, text_of
 from shardkv.tools.checker.search import (
     IMPOSSIBLE,
     STEPS_MAX,
@@ -50,10 +50,42 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     explains every answer, and an operation that ended before another one began also comes before it.
 
     `model` says what the object does; without one these are keys with values and versions, as in shardkv. An empty history
-    passes, so also assert that your clients got answers."""
-    verdict = judge(history, model)
+    passes, so also assert that your clients got answers.
+
+    Raises `ValueError` instead of passing if a recorded result would be ignored. Without a `model`, an operation with another
+    name than "get" or "delete" counts as a put, so it must have a value to write."""
+    ops, model = list(history), model or VersionedModel()
+    ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
+    verdict = judge(ops, model)
     if verdict.verdict != "ok":
-        raise HistoryBroken(verdict)
+        broken = HistoryBroken(verdict)
+        if ignored:
+            broken.add_note(f"The history may be recorded wrongly: {ignored}")
+        raise broken
+    if ignored:
+        raise BadHistory(f"the history cannot be checked: {ignored}")
+
+
+def _why_ignored(op: Op, model: Model) -> str:
+    """Why the model would not check what was recorded of an operation, or "". A user's model may read any field."""
+    if op.result == "failed":
+        return ""
+    is_answered = op.result != "maybe"
+    if type(model) is VersionedModel:
+        if op.op not in OPS and op.value is None:
+            return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
+        repeats = op.op in OPS and op.answer in (op.value, op.now, (op.value, op.now))
+        if is_answered and not (repeats or op.answer is True or op.answer in (NOT_TOLD, None, "OK", b"OK")):
+            return f"the answer of {op.op!r} would be ignored: keys have only `value` and `version`; use another model"
+    elif is_answered and type(model).__module__.startswith(f"{__package__}."):
+        is_read = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))
+        if is_read and op.value is not None and op.answer is NOT_TOLD:
+            return f"the value of {op.op!r} would be ignored: record what it returned as `answer`"
+        if op.now is not None:
+            return "this model has no versions: record what an operation returned as `answer`"
+    if is_answered and isinstance(op, OpWithDroppedValue):
+        return f"`value` is the result of a get, and would be ignored for {op.op!r}: record its result as `answer`"
+    return ""
 
 
 def judge(history: Iterable[Op], model: Model | None = None, *, steps_max: int = STEPS_MAX) -> Verdict:

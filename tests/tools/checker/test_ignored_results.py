@@ -1,0 +1,62 @@
+"""`check_history` does not pass a history of which it would ignore a recorded result."""
+
+import pytest
+
+from shardkv.testing import CounterModel, History, HistoryBroken, LockModel, Model, RegisterModel, check_history
+
+
+def recorded(*steps):
+    """Each step is a name, an argument, and the arguments of `end`."""
+    history = History()
+    for at, (name, value, outcome) in enumerate(steps):
+        history.end(history.begin("ann", name, "key", 2 * at, value=value), 2 * at + 1, **outcome)
+    return history.ops
+
+
+class Anything(Model):
+    def apply(self, state, op):
+        return state, None
+
+
+@pytest.mark.parametrize(
+    ("model", "steps", "why"),
+    [
+        (None, [("add", 1, {"answer": 1}), ("add", 1, {"answer": 1})], "the answer of 'add' would be ignored"),
+        (None, [("put", b"new", {"answer": b"old"})], "the answer of 'put' would be ignored"),
+        (None, [("set", b"new", {"answer": False})], "the answer of 'set' would be ignored"),
+        (None, [("Put", b"new", {}), ("Get", None, {"value": b"old"})], "'Get' counts as a put, but has no value"),
+        (None, [("remove", None, {"result": "maybe"})], "'remove' counts as a put, but has no value"),
+        (None, [("swap", b"new", {"value": b"old"})], "would be ignored for 'swap'"),
+        (RegisterModel(), [("write", 1, {}), ("read", None, {"value": 2})], "would be ignored for 'read'"),
+        (RegisterModel(), [("write", 1, {}), ("read", 2, {})], "the value of 'read' would be ignored"),
+        (CounterModel(), [("add", 1, {}), ("read", None, {"value": 0})], "would be ignored for 'read'"),
+        (CounterModel(), [("add", 1, {}), ("get", None, {"value": 7})], "the value of 'get' would be ignored"),
+        (LockModel(), [("acquire", None, {"version": 3})], "this model has no versions"),
+        (Anything(), [("look", None, {"value": b"seen"})], "would be ignored for 'look'"),
+    ],
+)
+def test_a_result_that_would_be_ignored_is_an_error(model, steps, why):
+    with pytest.raises(ValueError, match=why):
+        check_history(recorded(*steps), model)
+
+
+@pytest.mark.parametrize(
+    ("model", "steps"),
+    [
+        (None, [("set", b"one", {}), ("get", None, {"value": b"one"})]),
+        (None, [("set", b"one", {"answer": True, "value": b"one"}), ("put", b"two", {"answer": "OK"})]),
+        (None, [("put", b"one", {"version": 1, "answer": 1}), ("get", None, {"value": b"one", "answer": b"one"})]),
+        (None, [("ping", None, {"result": "failed"})]),
+        (RegisterModel(), [("write", [1], {"value": [1]}), ("read", None, {"value": [1], "answer": [1]})]),
+        (CounterModel(), [("inc", None, {"answer": 1})]),
+        (Anything(), [("look", None, {"version": 3})]),
+    ],
+)
+def test_a_history_that_loses_nothing_still_passes(model, steps):
+    check_history(iter(recorded(*steps)), model)
+
+
+def test_a_broken_history_is_still_called_broken():
+    with pytest.raises(HistoryBroken) as caught:
+        check_history(recorded(("set", b"one", {"answer": 5}), ("get", None, {"value": b"two"})))
+    assert "the answer of 'set' would be ignored" in caught.value.__notes__[0]
