@@ -32,7 +32,8 @@ In a simulated cluster, a `SimWorld` (the functions also work in a `World`):
     check_peers        check that the peers agree
     NetConditions, DiskConditions    how slow and unreliable the network and the disks are
 
-Both kinds of cluster have the calls of `Cluster` (`docs/testing/controllers.md`). They raise:
+Both kinds of cluster have the calls of `Cluster` (`docs/testing/controllers.md`). Its `workload` adds clients that check
+the cluster, the `CheckingClients`. The calls raise:
 
     ClusterError       there is no such peer or point, or the cluster is not in the state that the call needs
     ProcessError       a real process did not start, or did not end
@@ -69,6 +70,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.harness.cluster import Cluster
 from shardkv.tools.harness.process_cluster import ProcessCluster
+from shardkv.tools.harness.workload import CheckingClients
 from shardkv.tools.machines.determinism import check_machine
 from shardkv.tools.machines.machine_cluster import ProcessGroup
 from shardkv.tools.machines.simple_machine import SimpleMachine
@@ -88,6 +90,7 @@ __all__ = [
     "AppendModel",
     "ChaosOutcome",
     "ChaosPlan",
+    "CheckingClients",
     "Cluster",
     "ClusterError",
     "ClusterFactory",

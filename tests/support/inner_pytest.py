@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -26,6 +27,12 @@ def suite(folder: Path, text: str, *options: str, others: bool = False) -> str:
     """What pytest says about a file with these tests."""
     (folder / "test_suite.py").write_text(text)
     return run_pytest(folder, "-W", "error", *options, others=others).stdout
+
+
+def failure_reports(said):
+    """The reports in pytest's output, by the name of the test."""
+    parts = re.split(r"^_+ (?:ERROR at \w+ of )?(test\S+) _+$", said.split("short test summary")[0], flags=re.MULTILINE)
+    return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
 def played(play, test, *args, seed=1):

@@ -118,11 +118,11 @@ def test_the_verbs_with_simple_peers() -> None:
 async def test_the_verbs(shardkv_both: ClusterFactory) -> None:
     async with shardkv_both(**LAYOUT) as cluster:
         await the_verbs(cluster)
-    assert shardkv_both._report()[:4] == [
-        "server-2-0 is down: the test killed it",
-        "the faults, in order:",
-        "  crash_at server-0-0 move.probe.begin (not reached)",
-        "  start server-0-0 (not finished)",
+    first, *lines = shardkv_both._report()
+    assert first == "server-2-0 is down: the test killed it"
+    assert [line.partition(" -  ")[2] for line in lines if " the test  " in line][:2] == [
+        "crash_at server-0-0 move.probe.begin (not reached)",
+        "start server-0-0 (not finished)",
     ]
 
 

@@ -29,6 +29,7 @@ from shardkv.tools.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, 
 from shardkv.tools.harness.fault_log import FaultLog
 from shardkv.tools.harness.progress import Progress, followed_leader
 from shardkv.tools.harness.snapshots import SNAPSHOT_S
+from shardkv.tools.harness.workload import CheckingClients, checking_clients
 from shardkv.tools.inspect.api import Disks, Peer
 
 State = Literal["running", "paused", "down"]
@@ -82,6 +83,16 @@ class Cluster(ABC):
 
     def sweep_from_here(self) -> None:  # noqa: B027
         """Tell `sim_cluster_sweep` that the test so far was preparation. Real peers are not swept, and ignore this."""
+
+    def workload(self, *, limit_s: float = 30.0) -> AbstractAsyncContextManager[CheckingClients]:
+        """Add clients that check the cluster: `async with cluster.workload() as load`. While the block runs, they read and
+        write a key in each shard, and read the configuration. The keys begin with `workload-`, and stay afterwards.
+
+        Leaving the block raises `AssertionError` if the history is not linearizable, an acknowledged write is lost, the
+        configuration went back, or no operation succeeded. All shards and the controllers must answer within `limit_s`
+        when the block begins (or it raises `ClusterError`), and again when it ends.
+        """
+        return self._faults.must_enter("workload", partial(checking_clients, self, limit_s))
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 

@@ -6,14 +6,18 @@ from __future__ import annotations
 import linecache
 import re
 import warnings
+from collections.abc import Generator
 from functools import partial
 from importlib import import_module
 from typing import Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import Half, half_of, seed_id, state_of, uses, why_not_both
+from shardkv.tools.pytest_plugin.items import Half, half_of, seed_id, state_if_any, state_of, uses, why_not_both
 from shardkv.tools.pytest_plugin.options import seeds_to_run
+
+REMARKS = "shardkv_remarks"
+"""The attribute of a report that has them. Unlike the test's state, it also comes back from other processes."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -28,6 +32,25 @@ def pytest_itemcollected(item: Any) -> None:
     """pytest-trio takes the first marker that has `run`."""
     if half_of(item).kind and not why_not_both(item):
         item.add_marker(pytest.mark.trio(run=partial(_run, item)), append=False)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
+    """Put the remarks about a test's cluster into its report."""
+    outcome = yield
+    factory = None if (state := state_if_any(item)) is None else state.factory
+    if call.when == "call" and outcome.excinfo is None and factory is not None and factory._remarks:
+        setattr(outcome.get_result(), REMARKS, factory._remarks)
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Show the remarks, also those of tests that have passed."""
+    reports = [report for found in terminalreporter.stats.values() for report in found if hasattr(report, REMARKS)]
+    if reports:
+        terminalreporter.section("shardkv remarks")
+    for report in sorted(reports, key=lambda report: report.nodeid):
+        for remark in getattr(report, REMARKS):
+            terminalreporter.line(f"{report.nodeid}: {remark}")
 
 
 def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import time
+import traceback
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
 
 import trio
 
+from shardkv.client.api import Client
 from shardkv.config import NSHARDS
 from shardkv.shell import command
+from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.harness.cluster import Cluster
-from shardkv.tools.harness.crash_points import down_lines
+from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, STOPPED, down_lines
 from shardkv.tools.harness.fault_log import FaultLog
+from shardkv.tools.harness.peer_ends import PeerEnd, process_ends
 from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.harness.progress import Progress, stored_progress
+from shardkv.tools.harness.story import story_lines
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import Copies
 from shardkv.tools.sim.joined import sim_world_of
@@ -38,6 +44,11 @@ class ClusterFactory:
         self._down: dict[str, str] = {}
         self._peers: dict[str, Progress | str] = {}
         """At the end of the block. Of a peer that did not answer, only its state."""
+        self._ready_ms = 0
+        """The wall time at which the test got its cluster."""
+        self._simulated_ends: list[PeerEnd] = []
+        self._remarks: list[str] = []
+        """What the summary says about the test, whether it passes or fails."""
 
     def __call__(
         self,
@@ -63,7 +74,8 @@ class ClusterFactory:
         if self._cluster is not None:
             raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
         async with self._real(layout) if self._world is None else self._simulated(self._world, layout) as cluster:
-            self._faults.must_await(cluster)
+            self._watch_calls(cluster)
+            self._ready_ms = int(time.time() * 1000)
             try:
                 yield cluster
             finally:
@@ -71,6 +83,51 @@ class ClusterFactory:
                 with trio.CancelScope(shield=True):
                     found = await cluster._progress(cluster._running())
                 self._peers = {name: found.get(name) or cluster._state(name) for name in cluster.addresses()}
+                self._judge_ends(cluster)
+
+    def _watch_calls(self, cluster: Cluster) -> None:
+        """Make a forgotten `await` a mistake, on the cluster and on the clients that it gives out."""
+        watched, connect, control = self._faults.must_await, cluster.client, cluster.controller_client
+
+        @asynccontextmanager
+        async def entered(connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
+            __tracebackhide__ = True
+            async with connection as kv:
+                yield watched(kv)
+
+        vars(watched(cluster)).update(
+            client=lambda **options: entered(connect(**options)),
+            controller_client=lambda **options: watched(control(**options)),
+        )
+
+    def _judge_ends(self, cluster: Cluster) -> None:
+        """A peer's bug fails the test. Any other end may be meant, for a test can also send signals or delete files."""
+        for end in sorted(self._ends(cluster)):
+            self._faults.events.append((end.time_ms, end.peer, f"is down: {end.why}"))
+            if end.traceback:
+                self._faults.missed.append(f"{end.peer} died of a bug:\n{end.traceback}")
+            elif not (end.is_planned or {f"disk_error {end.peer}", f"damage {end.peer}"} & {*self._faults.lines}):
+                self._remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
+
+    def _ends(self, cluster: Cluster) -> Iterator[PeerEnd]:
+        if isinstance(cluster, ProcessCluster):
+            for process in cluster._local.processes.values():
+                yield from process_ends(process, cluster._ended_by_test)
+        else:
+            yield from self._simulated_ends
+
+    def _note_simulated_end(
+        self, cluster: SimCluster, seen: set[BaseException], kind: str, _: float, name: str, *rest: object
+    ) -> None:
+        """Listens to the trace of the simulated peers. Most of their bugs end the whole world at once, but not a failed
+        assertion in a commit. `seen` are the errors that were noted before."""
+        if kind != "crash" or (why := cluster._down().get(name)) in (None, KILLED, STOPPED, POWER_CUT):
+            return
+        died = [error for group in cluster._raft_groups() for peer, error in group._died if error not in seen]
+        seen.update(died)
+        bugs = (error for error in died if not isinstance(error, StoreError | OSError))
+        text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
+        self._simulated_ends.append(PeerEnd(int(time.time() * 1000), name, str(why), text, is_planned=not died))
 
     @asynccontextmanager
     async def _real(self, layout: Layout) -> AsyncIterator[Cluster]:
@@ -96,10 +153,12 @@ class ClusterFactory:
         )
         cluster._copies = Copies(inner, self._folder)
         vars(cluster)["client"] = partial(Cluster.client, cluster)  # its own has other arguments, and no deadline
+        inner._trace.log = partial(self._note_simulated_end, cluster, set())
         try:
             await cluster._begin(layout.groups, join=layout.join)
             yield cluster
         finally:
+            inner._trace.log = None
             for group in cluster._raft_groups():
                 for alive in group.peers.values():
                     alive.host._powered = True
@@ -118,7 +177,9 @@ class ClusterFactory:
         if self._cluster is None:
             return lines
         folder = self._cluster._all_disks()
-        lines += ["the faults, in order:", *(f"  {line}" for line in self._faults.lines or ["none"])]
+        calls = zip(self._faults.lines.times_ms, self._faults.lines, strict=True)
+        own = [*((time_ms, "the test", line) for time_ms, line in calls), *self._faults.events]
+        lines += story_lines(folder, own, self._ready_ms)
         lines.append("the peers at the end:" if self._peers else "the cluster did not start")
         for name, its in self._peers.items():
             lines.append(f"  {name}: {stored_progress(its, folder / name) if isinstance(its, str) else its}")

@@ -1,4 +1,4 @@
-"""Ten crash tests. Each runs on real peers and in a simulation. They need pytest and pytest-trio."""
+"""Crash tests of a cluster. Each runs on real peers and in a simulation. They need pytest and pytest-trio."""
 
 from collections.abc import AsyncIterator
 
@@ -6,6 +6,24 @@ import pytest
 import trio
 
 from shardkv.testing import Cluster, ClusterError, ClusterFactory
+
+
+async def test_a_controller_catches_up(shardkv_both: ClusterFactory) -> None:
+    # Start three controllers, and two groups of one peer that share the keys.
+    async with shardkv_both(replicas=1) as cluster:
+        control = cluster.controller_client()
+        # Kill the leader of the controllers, which are group 0.
+        peer = await cluster.leader(0)
+        await cluster.kill(peer)
+        # The other two elect a leader, and move all shards away from group 2.
+        await control.leave([2])
+        # The dead peer's disk still has the old configuration.
+        assert sorted((await cluster.stored_config(peer)).groups) == [1, 2]
+        # Restart the peer, and wait until all peers have stored all changes.
+        await cluster.start(peer)
+        await cluster.settle()
+        # Now its disk has the new configuration.
+        assert await cluster.stored_config(peer) == await control.query()
 
 
 @pytest.mark.parametrize("controllers", [3, 5])

@@ -13,7 +13,7 @@ from pytest_trio.plugin import TrioFixture
 
 from shardkv import disks
 from shardkv.tools.pytest_plugin.both import _order_fixtures
-from tests.support.inner_pytest import installed, run_pytest, suite
+from tests.support.inner_pytest import failure_reports, installed, run_pytest, suite
 from tests.support.pages import ROOT, SAVED
 
 pytestmark = pytest.mark.slow
@@ -36,17 +36,12 @@ async def tidy():
 """
 
 
-def reports(said):
-    """By the name of the test."""
-    parts = re.split(r"^_+ (?:ERROR at \w+ of )?(test\S+) _+$", said.split("short test summary")[0], flags=re.MULTILINE)
-    return dict(zip(parts[1::2], parts[2::2], strict=True))
-
-
 @pytest.mark.parametrize("half", [pytest.param("real", marks=pytest.mark.process), "sim"])
-def test_the_example_passes(tmp_path, half):
-    shutil.copy(EXAMPLE, tmp_path / "test_it.py")
+@pytest.mark.parametrize(("file", "count"), [(EXAMPLE.name, 11), ("test_controller_faults.py", 6)])
+def test_the_example_passes(tmp_path, half, file, count):
+    shutil.copy(EXAMPLE.with_name(file), tmp_path / "test_it.py")
     said = run_pytest(tmp_path, "-W", "error", "-k", f"[{half}", others=True).stdout
-    assert "10 passed" in said, said
+    assert f"{count} passed" in said and "shardkv remarks" not in said, said
 
 
 @pytest.mark.long  # mypy checks it in `make types`
@@ -85,6 +80,10 @@ async def test_forgets(cluster):
     cluster.kill("server-1-0")
     cluster.crash_at("server-1-0", "reply")
     cluster.controller_client().leave([1])
+    cluster.workload()
+    number = cluster.controller_client().move(0, 1)
+    async with cluster.client() as kv:
+        version = kv.put("key", b"")
     with trio.CancelScope() as scope:
         async with cluster.crash_at("server-1-0", "reply"):
             scope.cancel()
@@ -103,11 +102,12 @@ def test_late(request): request.getfixturevalue("shardkv_both")
 
 @pytest.mark.process
 def test_a_failure_shows_the_cluster_and_a_mistake_is_a_failure(tmp_path):
-    found = reports(said := suite(tmp_path, HEAD + FAILING, others=True))
+    found = failure_reports(said := suite(tmp_path, HEAD + FAILING, others=True))
     assert re.search("7 failed, 1 passed, .*6 errors", said) and "comes too late" in found["test_late"], said
     for half in ("real", "sim"):
         report = found[f"test_fails[{half}]"]
-        assert "in order:\n  isolate server-1-0\n  power_cut server-1-0\n" in report and "torn down" in report
+        assert re.findall("the test +-  (.*)", report) == ["isolate server-1-0", "power_cut server-1-0"]
+        assert "torn down" in report
         assert re.findall(r": (\w+), term [1-9], commit [1-9]\d*, snapshot [1-9]", report) == ["leader", "down"]
         (folder,) = shlex.split(re.findall("shardkv inspect (.*)", report)[0])
         assert disks.open(folder).verdict().result == "fine"
@@ -115,6 +115,9 @@ def test_a_failure_shows_the_cluster_and_a_mistake_is_a_failure(tmp_path):
             ("forgets", r"kill\(\) had no effect: it needs `await` .*test_suite.py"),
             ("forgets", r"crash_at\(\) had no effect: it needs `async with` .*test_suite.py"),
             ("forgets", r"leave\(\) had no effect: it needs `await` .*test_suite.py"),
+            ("forgets", r"move\(\) had no effect: it needs `await` .*test_suite.py"),
+            ("forgets", r"put\(\) had no effect: it needs `await` .*test_suite.py"),
+            ("forgets", r"workload\(\) had no effect: it needs `async with` .*test_suite.py"),
             ("forgets", "Cancelled ended the block before server-1-0 reached reply"),
             ("no_block", r"shardkv_both\(\) had no effect"),
             ("world", "cannot be combined with `world`"),
@@ -188,7 +191,7 @@ def test_the_older_fixtures_warn(tmp_path):
     assert said.count("has reached the isolated server-0-0") == 2, said
     for text in ("crash_at() had no effect", "no host is called 'server1-0'", "deleted folder of the host server-1-0"):
         assert text in said
-    found = reports(said)
+    found = failure_reports(said)
     assert (
         "cannot run in the virtual time" in found["test_real_in_world"] and "torn down" in found["test_real_in_world"]
     )

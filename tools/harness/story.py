@@ -1,0 +1,39 @@
+"""The story of a failed test: `inspect`'s timeline of the peers' disks, with the test's own events among its lines."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from shardkv.tools.common.failure import Failure
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.ask.traces import old_traces, readable_traces
+from shardkv.tools.inspect.judge.timeline import Event, events
+from shardkv.tools.inspect.show.timeline_text import timeline_lines
+
+DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move")
+"""These kinds of events would drown the others. `shardkv inspect timeline` shows them."""
+ENDS = ("crash", "stop", "error")
+"""The test knows better than the disks when and why a peer has ended."""
+SET_UP = ("leader", "in-force")
+"""What is told of the time before the cluster was ready."""
+
+
+def story_lines(folder: Path, own: Iterable[tuple[int, str, str]], ready_ms: int) -> list[str]:
+    """`folder` has the disks. `own` are the test's events: the wall time in ms, who it was, and the text."""
+    found = [Event(time_ms, who, 0, "test", 0, text) for time_ms, who, text in own]
+    try:
+        scope = scope_of([folder])
+        traces = readable_traces(scope.places)
+        unread = sorted({place.name for place in (*scope.places, *scope.lost)} - {trace.name for trace in traces})
+        gaps = [f"the story lacks what only these disks knew: {', '.join(unread)}"] if unread else []
+        found += (
+            event
+            for event in events(traces, old_traces(readable_traces(scope.aside), traces))
+            if event.kind not in (*DETAILS, *ENDS) and (event.place() >= ready_ms or event.kind in SET_UP)
+        )
+    except (Failure, OSError) as error:
+        gaps = [f"the story lacks the events of the peers: {error}"]
+    lines = timeline_lines(sorted(found, key=Event.place), sys.maxsize)
+    return ["what happened, in order:", *(f"  {line}" for line in lines), *gaps]

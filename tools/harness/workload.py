@@ -1,0 +1,252 @@
+"""The clients of `Cluster.workload`, which use a cluster while a test injects faults, and then check what they saw.
+
+Each shard has one key. Each client has a task for each key, so a group that is down holds up only its own shards. One
+client never writes: a writer soon leaves a leader that is cut off, and would not see the stale values that it serves.
+For the same reason every controller is asked for the configuration, and not only the newest leader.
+
+A put returns the key's new version. So a write that is lost or applied twice shows even after it was overwritten.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from itertools import count
+from random import Random, SystemRandom
+from typing import Any, Protocol
+
+import trio
+
+from shardkv.client.api import Client
+from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.router import QUERY, QUERY_FIELDS, Routing, routing_of
+from shardkv.codes import Code
+from shardkv.config import shard_of
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable
+from shardkv.raftlog.net.base import CallFailed
+from shardkv.replies import decode_reply
+from shardkv.tools.checker.history import FOREVER, History, Op
+from shardkv.tools.checker.linearizability import judge
+from shardkv.tools.checker.search import SHOWN
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.harness.fault_log import FaultLog
+from shardkv.tools.inspect.words import clock, named
+
+CLIENTS = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
+"""The share of puts among the operations of each client."""
+OPERATIONS_PER_S = 100
+"""The rate of all clients together, if the cluster answers at once."""
+DEADLINE_S = 10.0
+PAUSE_S = 0.1
+"""The time between two reads of the configuration, and before a failed operation is repeated."""
+NOTHING = "no operation of the workload succeeded"
+
+
+class Target(Protocol):
+    """What the clients need of a `Cluster`."""
+
+    _faults: FaultLog
+    _service: bool
+    _has_ended: bool
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]: ...
+
+    def client(self, **options: Any) -> Any: ...
+
+
+class CheckingClients:
+    """The clients of a block `async with cluster.workload() as load`."""
+
+    def __init__(self, cluster: Target, clients: dict[str, Client]) -> None:
+        self.succeeded = 0
+        """How many gets and puts have succeeded so far. Those before and after the block do not count."""
+        self.history = History()
+        """All gets and puts. Their times are in seconds since the workload began."""
+        self._cluster, self._clients = cluster, clients
+        self._began, self._began_wall_s = trio.current_time(), time.time()
+        self._keys: list[bytes] = []
+        self._values = count(1)
+        self._newest: tuple[Routing, Op] | None = None
+        """The newest configuration that was read, and the first read that returned it."""
+        self._went_back: tuple[Op, ...] = ()
+        """The first two reads that show the configuration going back."""
+        self._waits_for: set[int | None] = set()
+        """The shards of the unfinished steps of `_on_all_keys`. None stands for the configuration."""
+        self._stopping = trio.Event()
+
+    def _now(self) -> float:
+        return trio.current_time() - self._began
+
+    async def _operate(self, client: str, op: str, key: bytes) -> bool:
+        """Do a get or a put, and record it. Returns whether it was answered."""
+        kv, value = self._clients[client], b"%d" % next(self._values) if op == "put" else None
+        number = self.history.begin(client, op, key, self._now(), value=value)
+        result, version = "ok", None
+        try:
+            if value is None:
+                value, version = await kv.get(key)
+            else:
+                version = await kv.put(key, value)
+        except NoKey:
+            result = "no key"
+        except Maybe:
+            result = "maybe"
+        except (Unavailable, Refused):
+            result = "failed"
+        self.history.end(number, self._now(), result, value=value, version=version)
+        return result in ("ok", "no key")
+
+    async def _read_configuration(self) -> bool:
+        """Ask all controllers. Returns whether one has answered."""
+        rpc, answers = self._clients["reader"]._router.rpc, []
+
+        async def ask(name: str, address: str) -> None:
+            before, start = self._newest, self._now()
+            with suppress(CallFailed):
+                reply = decode_reply(await rpc.call(address, QUERY, [None], gid=0, timeout_s=ATTEMPT_S), QUERY_FIELDS)
+                if reply.code is Code.OK:
+                    answers.append(found := routing_of(reply))
+                    told = f"configuration {found.current.num}"
+                    read = Op("reader", "query", name.encode(), start=start, end=self._now(), result="ok", answer=told)
+                    if before is not None and _contradicts(found, before[0]):
+                        self._went_back = self._went_back or (before[1], read)
+                    if self._newest is None or found.age > self._newest[0].age:
+                        self._newest = found, read
+
+        async with trio.open_nursery() as nursery:
+            for name, address in self._cluster.addresses(0).items():
+                nursery.start_soon(ask, name, address)
+        return bool(answers)
+
+    async def _work(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
+        """Run all clients until they are told to stop. Each finishes its operation, and does at least one."""
+        mean_pause_s = len(CLIENTS) * len(self._keys) / OPERATIONS_PER_S
+
+        async def use(client: str, key: bytes) -> None:
+            while True:
+                answered = await self._operate(client, "put" if rng.random() < CLIENTS[client] else "get", key)
+                self.succeeded += answered
+                if await self._stops_within(rng.uniform(0, 2 * mean_pause_s)):
+                    return
+
+        async with trio.open_nursery() as nursery:
+            for key in self._keys:
+                for client in CLIENTS:
+                    nursery.start_soon(use, client, key)
+            task_status.started()
+            while not await self._stops_within(PAUSE_S):
+                await self._read_configuration()
+
+    async def _stops_within(self, seconds: float) -> bool:
+        with trio.move_on_after(seconds):
+            await self._stopping.wait()
+        return self._stopping.is_set()
+
+    async def _until_answered(self, shard: int | None, *steps: Callable[[], Awaitable[bool]]) -> None:
+        self._waits_for.add(shard)
+        for step in steps:
+            while not await step():
+                await trio.sleep(PAUSE_S)
+        self._waits_for.remove(shard)
+
+    async def _on_all_keys(self, *steps: tuple[str, str]) -> None:
+        """Let these clients do these operations on each key, one after another. The configuration is read twice, so
+        that each controller's answer is compared with the newest one."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._until_answered, None, self._read_configuration, self._read_configuration)
+            for shard, key in enumerate(self._keys):
+                nursery.start_soon(self._until_answered, shard, *(partial(self._operate, *step, key) for step in steps))
+
+    async def _prepare(self, prefix: bytes) -> None:
+        """Choose the keys and write them, so that even the first fault has acknowledged writes to lose."""
+        await self._until_answered(None, self._read_configuration)
+        assert self._newest is not None
+        shards, numbers = len(self._newest[0].current.shards), count()
+        keys: dict[int, bytes] = {}
+        while len(keys) < shards:
+            key = b"%s/%d" % (prefix, next(numbers))
+            keys.setdefault(shard_of(key, shards), key)
+        self._keys = [keys[shard] for shard in range(shards)]
+        await self._on_all_keys(("client-1", "put"), ("client-2", "get"), ("reader", "get"))
+
+    def _unanswered(self, limit_s: float) -> str:
+        """What the first or the last operations still wait for, in words. Empty if they are finished."""
+        shards = [shard for shard in self._waits_for if shard is not None]
+        parts = ["the controllers"] * (None in self._waits_for) + ([named("shard", shards)] if shards else [])
+        return f"{' and '.join(parts)} did not answer within {limit_s:g} s" if parts else ""
+
+    def _violations(self) -> list[str]:
+        """What is wrong with the answers. The offending operations also go into the story of the test."""
+        found, offending = [], [*self._went_back]
+        if (verdict := judge(self.history)).failed:
+            worst = verdict.failed[0]
+            offending += dict.fromkeys(
+                (*worst.conflict[:SHOWN], *worst.stuck[:1]) if worst.verdict == "illegal" else ()
+            )
+            what = "is not linearizable: a read was stale, or a write was lost or applied twice"
+            found.append(f"the history {what if worst.verdict == 'illegal' else 'is too hard to check'}\n{verdict}")
+        if self._went_back:
+            found.append(
+                "\n  ".join(["the configuration went back, or changed under its number:", *map(str, self._went_back)])
+            )
+        for op in offending:
+            sent_ms, end_ms = (int(1000 * (self._began_wall_s + at)) for at in (op.start, _last_seen(op)))
+            words = str(op).removeprefix(f"{op.client}: ").removesuffix(op._times())
+            self._cluster._faults.events.append((end_ms, op.client, f"OFFENDING: {words}(sent at {clock(sent_ms)})"))
+        return found
+
+
+def _last_seen(op: Op) -> float:
+    return op.start if op.end == FOREVER else op.end
+
+
+def _contradicts(later: Routing, earlier: Routing) -> bool:
+    """Controllers from before a rebuild are known to answer with old configurations, and clients ignore them."""
+    if later._epoch != earlier._epoch:
+        return False
+    return later.age < earlier.age or (later.age == earlier.age and later.current.shards != earlier.current.shards)
+
+
+@asynccontextmanager
+async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[CheckingClients]:
+    """See `Cluster.workload`."""
+    __tracebackhide__ = True
+    if not limit_s > 0:
+        raise WrongCall(f"limit_s={limit_s!r}: it must be more than 0")
+    if cluster._has_ended or not cluster._service:
+        raise WrongCall("a workload needs a running cluster with controllers and the key/value service")
+    lines = cluster._faults.lines
+    lines.append(begins := "the workload begins")
+    prefix = b"workload-%d" % lines.count(begins)
+    async with AsyncExitStack() as stack:
+        clients = {}
+        for name in CLIENTS:
+            made = cluster.client(deadline_s=DEADLINE_S)  # that of `start_cluster` needs no `async with`
+            clients[name] = made if isinstance(made, Client) else await stack.enter_async_context(made)
+        load = CheckingClients(cluster, clients)
+        with trio.move_on_after(limit_s):
+            await load._prepare(prefix)
+        if silent := load._unanswered(limit_s):
+            raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(load._work, Random(SystemRandom().getrandbits(64)))  # a world seeds this too
+                yield load
+                lines.append("the workload ends, and checks all keys")
+                load._stopping.set()
+                nursery.cancel_scope.deadline = deadline = trio.current_time() + limit_s
+        except BaseExceptionGroup as group:
+            error = group.exceptions[0] if len(group.exceptions) == 1 else group
+        else:
+            error = None
+        if error is not None:
+            raise error  # as the test has raised it, without the nursery's group around it
+        with trio.move_on_at(deadline):
+            await load._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
+    wrong = load._violations() + [NOTHING] * (not load.succeeded)
+    if silent := load._unanswered(limit_s):
+        wrong.append(f"the workload could not finish its checks: {silent}. End such faults inside its block")
+    if wrong:
+        raise AssertionError("\n".join(wrong))
