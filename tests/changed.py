@@ -96,6 +96,10 @@ class Checkout:
         pages = {PAGE_TESTS} & self.test_files if path.startswith("docs/") or path.endswith(".md") else set()
         return pages | self._mirror(path) | self._tests_that_read(path)
 
+    def affects_every_test(self, path: str) -> bool:
+        """Return whether the file sets up every test, by itself or as a helper of `tests/conftest.py`."""
+        return path in AFFECT_EVERY_TEST or (path.startswith("tests/") and "tests/conftest.py" in self._users[path])
+
     def _mirror(self, path: str) -> set[str]:
         """Return the test files in the folder that mirrors the file's folder, or else the nearest one above it.
         The search stops below `tests/tools`, which has tests of many unrelated parts."""
@@ -204,8 +208,10 @@ def by_folder(tests: set[str], all_tests: set[str]) -> Iterator[str]:
         yield textwrap.fill(f"all in {', '.join(whole)}", 110, initial_indent="    ", subsequent_indent="      ")
 
 
-def left_out(touched: dict[str, set[str]], others: set[str], all_tests: set[str], marks: str) -> Iterator[str]:
+def left_out(touched: dict[str, set[str]], chosen: set[str], checkout: Checkout, marks: str) -> Iterator[str]:
     """Yield the lines that say what this run does not check."""
+    all_tests = checkout.test_files
+    others = all_tests - chosen
     yield "Left out:"
     if others:
         yield f"* {len(others)} of {len(all_tests)} test files, which may reach the change indirectly:"
@@ -215,8 +221,8 @@ def left_out(touched: dict[str, set[str]], others: set[str], all_tests: set[str]
     if only_changed_pages(touched):
         yield "* The commands of pages that have not changed."
     for path, tests in touched.items():
-        if path in AFFECT_EVERY_TEST:
-            yield f"* {path} can affect every test, and no test was chosen for it."
+        if checkout.affects_every_test(path):
+            yield f"* {path} can affect every test, also those that were not chosen."
         elif not tests and not is_test_file(path):
             yield f"* No test was found for {path}."
     yield "* Tests that pytest lists as skipped. `make test-tools` installs what they need."
@@ -253,7 +259,7 @@ def main(arguments: list[str], root: Path) -> int:
     else:
         selection = [*sorted(chosen), "-m", options.marks, "-rfEs", *only_changed_pages(touched)]
         code = subprocess.run([sys.executable, "-m", "pytest", *selection, *for_pytest], cwd=root).returncode
-    print(*left_out(touched, checkout.test_files - chosen, checkout.test_files, options.marks), sep="\n")
+    print(*left_out(touched, chosen, checkout, options.marks), sep="\n")
     return code
 
 

@@ -91,6 +91,12 @@ def test_a_file_touches_these_tests(path: str, tests: str, tmp_path: Path) -> No
     assert {Path(test).stem.removeprefix("test_") for test in chosen} == set(tests.split())
 
 
+def test_a_helper_of_the_top_conftest_affects_every_test(tmp_path: Path) -> None:
+    write(tmp_path, FILES | {"tests/conftest.py": "PLUGIN = 'tests.support.high'"})
+    checkout = Checkout(tmp_path, [])
+    assert set(filter(checkout.affects_every_test, FILES)) == {"tests/support/high.py"}
+
+
 def test_the_paths_that_it_names_exist() -> None:
     assert all((ROOT / path).exists() for path in (*MORE_MIRRORS, *MORE_MIRRORS.values(), PAGE_TESTS, TIDY_TESTS))
     assert "def test_the_page_is_true(" in (ROOT / PAGE_TESTS).read_text()
