@@ -14,8 +14,8 @@ import resource
 import sys
 import time
 
-from tests.mutants.catalogue import MUTANTS
-from tests.mutants.planting import plant
+from tests.explore.bugs import BUGS
+from tests.mutants.planting import Mutant, plant
 
 BUDGETS = ("elections", "changes", "writes", "faults", "snapshots", "reads", "handovers")
 KINDS = ("add", "admit", "remove", "replace", "upgrade", "cut", "late", "restart", "slow", "damage")
@@ -27,10 +27,18 @@ def parsed(arguments):
     add = parser.add_argument
     for name in BUDGETS:
         add(f"-{'o' if name == 'handovers' else name[0]}", f"--{name}", type=count, default=0, help="at most so many")
-    add("--only", nargs="+", choices=KINDS, default=KINDS, help="the kinds of changes and faults (default: all)")
+    add(
+        "--only",
+        nargs="+",
+        choices=(*KINDS, "switch"),
+        default=KINDS,
+        help="the kinds of changes and faults (default: all but switch)",
+    )
+    add("--depth", type=count, help="the most steps in a sequence (default: any number)")
     add("--voters", type=int, choices=range(1, 6), default=3)
     add("--learner", choices=("new", "old"), help="begin with one; an old one got its disk before disks were recorded")
-    add("--level", type=count, help="the group's level at first (default: the highest)")
+    add("--older", nargs="+", type=count, default=(), metavar="PEER", help="these voters begin with the rules of 0.8.0")
+    add("--old-level", action="store_true", help="begin at the level before disks were recorded, which upgrade raises")
     add("--single-entries", action="store_true", help="each append has one entry")
     add("--safety-only", action="store_true", help="do not check availability")
     add(
@@ -40,7 +48,14 @@ def parsed(arguments):
         default=(),
         help="also demand availability at these limits",
     )
-    add("--mutant", choices=MUTANTS, metavar="NAME", help="plant a bug of tests/mutants first")
+    add(
+        "--mutant",
+        nargs="+",
+        choices=BUGS,
+        default=(),
+        metavar="NAME",
+        help="plant these bugs of tests/mutants or bugs.py",
+    )
     add(
         "--keep-going",
         action="store_true",
@@ -48,7 +63,10 @@ def parsed(arguments):
     )
     add("--seconds", type=count, help="stop after so much CPU time")
     add("--memory-mb", type=count, default=3000, help="stop when the process has so much memory (default: %(default)s)")
-    return parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
+    if any(peer >= args.voters for peer in args.older):
+        parser.error(f"--older takes the numbers of voters, from 0 to {args.voters - 1}")
+    return args
 
 
 def count(text):
@@ -65,13 +83,14 @@ def begin(args):
     from tests.explore.search import Search, first_state
     from tests.explore.steps import Budget
 
-    level, new = args.level or LEVEL, args.voters
+    level, new = RECORDED_REQUESTS - 1 if args.old_level else LEVEL, args.voters
     prelude = [("add", new, 0), ("add", new, new)] if args.learner == "new" else []
     if args.learner == "old":
-        level, prelude = RECORDED_REQUESTS - 1, [("add", new, new), ("raise_level", level), ("add", new, 0)]
-    first = first_state(args.voters, level, config_with(args.single_entries), prelude)
+        level, prelude = RECORDED_REQUESTS - 1, [("add", new, new), ("raise_level",), ("add", new, 0)]
+    first = first_state(args.voters, level, config_with(args.single_entries), prelude, args.older)
     budget = Budget(**{name: getattr(args, name) for name in BUDGETS})
-    return first, Search(first, budget, frozenset(args.only), None if args.safety_only else frozenset(args.demand))
+    limits = None if args.safety_only else frozenset(args.demand)
+    return first, Search(first, budget, frozenset(args.only), limits, args.depth)
 
 
 def memory_mb():
@@ -80,12 +99,21 @@ def memory_mb():
 
 def main(arguments):
     args = parsed(arguments)
-    if args.mutant:
-        plant(MUTANTS[args.mutant])
+    plant(Mutant("all", "those that were named", tuple(edit for name in args.mutant for edit in BUGS[name].edits)))
+    from tests.explore.checks import Violation
     from tests.explore.search import described
 
     gc.disable()  # nearly all objects stay until the end, and looking through them would take most of the time
-    (first, search), found, end, told = begin(args), set(), "", 0.0
+    try:
+        first, search = begin(args)
+    except Violation as violation:
+        print(
+            f"FOUND: {violation.kind}, before the first step",
+            *(one.failure or one for one in violation.peers),
+            sep="\n",
+        )
+        return 1
+    found, end, told = set(), "", 0.0
 
     def figures():
         return f"{len(search.seen):,} states, depth {search.depth}, {time.process_time():.0f} CPU seconds, {memory_mb()} MB"
@@ -95,7 +123,7 @@ def main(arguments):
             for violation, sequence in search.visit_next():
                 if violation.kind not in found and not end:
                     found.add(violation.kind)
-                    print(*described(first, violation, sequence), sep="\n", flush=True)
+                    print(*described(first.peers, violation, sequence), sep="\n", flush=True)
                     end = "" if args.keep_going else "stopped at the first finding"
         if search.waiting and not end and memory_mb() > args.memory_mb:
             end = "NOT exhausted, stopped by --memory-mb"

@@ -8,10 +8,7 @@ from itertools import combinations
 from shardkv.raftlog.codec import loads, unpack_membership
 from shardkv.raftlog.types import EntryKind
 from tests.explore.peer import REFUSES
-from tests.explore.steps import election, talk
-
-LIMITS = ("undecided", "damaged")
-"""The cases in which availability is not owed, but can be demanded to see that the search reaches them."""
+from tests.explore.steps import election, stepped_down, talk
 
 
 class Violation(Exception):
@@ -62,9 +59,10 @@ class Past:
         return (self.committed[: peer.base.index] + peer.entries)[: len(self.committed)] == self.committed
 
     def excuses(self, peer):
-        """Whether this peer may refuse to start with a damaged log: as far as it knows, it is the only voter."""
-        is_alone = (peer.me,) in (self.members.voting, peer.members.voting, peer.agreed.voting)
-        return is_alone and peer.failure.startswith(REFUSES)
+        """Whether this peer may refuse to start with a damaged log: no leader that could fill it is elected without it."""
+        memberships = self.members, peer.members, peer.agreed
+        is_needed = any(one.is_voter(peer.me) and one.quorum == len(one.voters) for one in memberships)
+        return is_needed and peer.failure.startswith(REFUSES)
 
 
 past_of = cache(Past)
@@ -83,8 +81,9 @@ def unavailable(state, limits):
 
 
 def _premise(past, running, limits):
-    """Return why these peers are owed availability, or "" if they are not."""
-    if len({one.me for one in running}) < len(running):
+    """Return why these peers are owed availability, or "" if they are not. `limits` names cases in which it is not owed,
+    but is demanded all the same, to show that they are real."""
+    if len({one.me for one in running}) < len(running) or any(one.is_older for one in running):
         return ""
 
     def is_majority(members, peers):
@@ -108,8 +107,9 @@ def _verdict(past, running, limits):
     if not (premise := _premise(past, running, limits)):
         return None
     try:
-        peers = _fair_run(tuple(one.after("set_slow", False) if one.is_slow else one for one in running))
-        _check_serving(past, peers)
+        peers = tuple(one.after("set_slow", False) if one.is_slow else one for one in running)
+        _check_serving(past, _fair_run(peers))
+        _check_serving(past, _fair_run(tuple(map(stepped_down, peers))), writes=False)  # the network heals later
     except Violation as violation:
         return Violation(f"{violation.kind}, although {premise}", *violation.peers).with_traceback(None)
     return None

@@ -44,6 +44,9 @@ class Frozen:
                 raise NotModelled(f"{kind.__name__}.{name} may be a timer that never expires: see TIMES in {__name__}")
 
 
+_EMPTY = {kind: Frozen(kind, (), ()) for kind in (list, deque, set, dict)}
+
+
 @cache
 def _is_value(kind):
     """Whether objects of this class never change, so that copies can share them."""
@@ -59,10 +62,12 @@ def _slots(kind):
 def freeze(thing):
     """Return an immutable copy of an object and of all that it refers to. No mutable part may be in it twice."""
     kind, names = type(thing), ()
+    if kind in _EMPTY and not thing:
+        return _EMPTY[kind]
     if kind is list or kind is deque or kind is set:
         parts = sorted(thing) if kind is set else thing
     elif kind is dict:
-        names = tuple(sorted(thing))
+        names = tuple(sorted(thing))  # the order of insertion would tell equal peers apart
         parts = [thing[name] for name in names]
     elif _is_value(kind):
         _PLAIN.add(kind)
@@ -70,9 +75,8 @@ def freeze(thing):
     elif not kind.__module__.startswith(("shardkv.", "tests.")):
         raise NotModelled(f"the search cannot copy a {kind.__name__}")
     else:
-        fields = getattr(thing, "__dict__", {})
-        names = (*_slots(kind), *fields)
-        parts = [*(getattr(thing, name) for name in _slots(kind)), *fields.values()]
+        names = _slots(kind) + tuple(getattr(thing, "__dict__", ()))
+        parts = [getattr(thing, name) for name in names]
     key = kind, names, tuple([part if type(part) in _PLAIN else freeze(part) for part in parts])
     if (found := _known.get(key)) is None:
         found = _known[key] = Frozen(*key)
@@ -83,7 +87,8 @@ def thaw(frozen):
     """Return a new object that equals the one that was frozen."""
     kind, values = frozen.kind, list(frozen.values)
     for at in frozen.nested:
-        values[at] = thaw(values[at])
+        part = values[at]
+        values[at] = thaw(part) if part.values else part.kind()
     if kind is list or kind is deque or kind is set:
         return kind(values)
     if kind is dict:

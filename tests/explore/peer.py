@@ -48,7 +48,7 @@ class Node:
 
     def __init__(self, me, incarnation, disk, config, alone):
         self.me, self.incarnation, self.disk, self.config, self.alone = me, incarnation, disk, config, alone
-        self.failure = ""
+        self.failure, self.is_older = "", False
         self.restart()
 
     @property
@@ -57,16 +57,24 @@ class Node:
 
     def restart(self, damaged=0):
         self.disk, initial = self.disk.started(self.alone, damaged)
+        assert damaged or not initial.repaired, f"an undamaged disk needs a repair: {initial.repaired}"
         self.is_slow = False  # no write to log/ ends
         self.installing = None  # the sender and the chunk of a snapshot whose last step waits for log/
         self.awaited = None  # the position, peer and incarnation of a disk that an operator waits to make
         self.core = RaftCore(self.me, self.config, initial, Shortest, NOW)
         state = self._state
         state.guess_ms = state.time_ms = state.hear_time = int
-        state.quiet_until = LONG_AGO
+        state.quiet_until, state.incarnation = LONG_AGO, None if self.is_older else self.incarnation
+
+    def switch_program(self):
+        """Restart with the other program. That of 0.8.0 campaigns although its disk is superseded, and judges every message
+        by the latest membership."""
+        self.is_older = not self.is_older
+        self.restart()
 
     def receive(self, sender, message):
         state, request = self._state, isinstance(message.body, Request)
+        sender = sender._replace(yields=False) if self.is_older else sender
         if refusal(state.committed_membership, state.membership, sender, request=request, first=FIRST):
             return False
         return self.core.step(Envelope(sender.id, self.me, message.body), NOW)
@@ -139,9 +147,9 @@ class Node:
             return False
         return isinstance(member_rules.remove(state, state.role, peer, 0, NOW), LogId)
 
-    def raise_level(self, level=LEVEL):
+    def raise_level(self):
         members = self._state.membership
-        self.core.propose_level(level, 0, NOW)
+        self.core.propose_level(LEVEL, 0, NOW)
         return self._state.membership != members
 
     def _await(self, at, peer, incarnation):
@@ -174,10 +182,11 @@ class Node:
 
     def rest(self):
         """No message is under way any more, so counters and times can begin again. Otherwise no two states would be equal.
-        Nothing else is ever left out of a state."""
+        Only this method and the end of `run` leave anything out of a state."""
         state, saves, role = self._state, self._state.durability, self._state.role
         state.terms_without_leader = state.snapshots_installed = state.keep_from = 0
         state.voters, state.loss.gives_way_until = {}, LONG_AGO
+        saves.promises = list(dict.fromkeys(saves.promises))  # a repeated request is answered once
         if saves.in_flight is None:
             saves.generation = saves.durable_generation = saves._in_flight_generation = saves._tickets = 0
         if isinstance(role, Follower):
@@ -214,7 +223,7 @@ class Node:
         before = invariants.core_now(self.core)
         if getattr(self, name)(*args) is False:
             return None
-        sent = self._settle(invariants.core_now(self.core) if name in ("restart", "rest") else before)
+        sent = self._settle(invariants.core_now(self.core) if name in ("restart", "switch_program", "rest") else before)
         state, made = self._state, None
         if self.awaited and (not isinstance(state.role, Leader) or state.term != self.awaited[0].term):
             self.awaited = None
@@ -298,7 +307,7 @@ class Peer:
         state, role = node.core.state, node.core.state.role
         self._frozen, self._outcomes, self._rested = frozen, {}, None
         self.me, self.incarnation, self.is_slow, self.failure = node.me, node.incarnation, node.is_slow, node.failure
-        self.sender = Sender(node.me, node.incarnation)
+        self.is_older, self.sender = node.is_older, Sender(node.me, node.incarnation, yields=not node.is_older)
         self.term, self.commit, self.base, self.last = state.term, state.commit, state.log.base, state.log.last
         self.entries = _shared(state.log.slice(self.base.index + 1, self.last.index, invariants.ALL_BYTES))
         self.members, self.agreed = _shared(state.membership), _shared(state.committed_membership)
@@ -322,7 +331,8 @@ class Peer:
             raise
         except Exception as error:  # noqa: BLE001  # tidy: whatever the core raises is a finding
             node = thaw(self._frozen)
-            node.failure = f"{REFUSES if given[0] == 'restart' else type(error).__name__}: {error}"
+            is_refusal = isinstance(error, storage.CorruptLog) and given[0] == "restart" and len(given) > 1
+            node.failure = f"{REFUSES if is_refusal else type(error).__name__}: {error}"
             done = (), None
         if done is None:
             return None
@@ -341,6 +351,7 @@ class Peer:
 
     def __str__(self):
         role = "leader" if self.leads else "candidate" if self.campaigns else "follower" if self.votes else "recovering"
+        role += " of 0.8.0" * self.is_older
         log = [f"snapshot to {self.base.term}:{self.base.index}"] * (self.base.index > 0)
         log += [f"{entry.term}:{entry.index}" for entry in self.entries]
         members = [f"{one.id}/{one.incarnation}" for one in self.members.voters]

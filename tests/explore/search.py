@@ -26,19 +26,19 @@ class State(NamedTuple):
         peers, past = list(self.peers), self.past
         for place, peer in zip(step.places, step.peers, strict=True):
             peers[place] = peer
-        # The sender of a snapshot may have committed its entries in this very step.
-        for peer in step.peers if step.peers[-1].leads is False else reversed(step.peers):
+        for peer in step.peers:
             past = past.after(peer)
         if step.made:
             peers.append(step.made)
         return State(tuple(peers), past, self.held if step.held is None else step.held)
 
 
-def first_state(voters, level, config, prelude):
+def first_state(voters, level, config, prelude, older):
     """Return a group in which peer 0 leads, and all voters know that its entries are committed. Peer 0 has got the inputs in
-    `prelude`. A disk that was made for one of them is still empty."""
+    `prelude`. A disk that was made for one of them is still empty. The voters in `older` run the program of 0.8.0."""
     members = Membership(tuple(Member(peer, FIRST) for peer in range(voters)), level=level)
     peers = tuple(start(peer, FIRST, config, storage.fill_log, members, voters == 1) for peer in range(voters))
+    peers = tuple(one.after("switch_program") if one.me in older else one for one in peers)
     state = State(peers, past_of(peers[0].entries, frozenset()))
     state = state.after(Step("", FREE, tuple(range(voters)), election(peers[0], peers[1:])))
     for given in [("rest",), *prelude]:
@@ -62,10 +62,11 @@ def _with_budget(known, left):
 
 
 class Search:
-    """Visits every state that the budget allows. `limits` is None for a search that checks only safety."""
+    """Visits every state that the budget allows. `limits` is None for a search that checks only safety, and
+    `depth_max` for one whose sequences may have any length."""
 
-    def __init__(self, first, budget, kinds, limits):
-        self.kinds, self.limits, self.depth = kinds, limits, 0
+    def __init__(self, first, budget, kinds, limits, depth_max):
+        self.kinds, self.limits, self.depth_max, self.depth = kinds, limits, depth_max, 0
         self.seen = {first: (budget,)}
         self.waiting = deque([(first, budget, 0, None, None)])
         """Each visit has a state, the budget that is left, the depth, and the visit and the step that have led to it."""
@@ -75,7 +76,7 @@ class Search:
         visit = state, left, self.depth, _, _ = self.waiting.popleft()
         for violation in () if self.limits is None else unavailable(state, self.limits):
             yield violation, _steps_to(visit)
-        for step in steps(state, left, self.kinds):
+        for step in () if self.depth == self.depth_max else steps(state, left, self.kinds):
             try:
                 after = state.after(step)
             except Violation as violation:
@@ -94,13 +95,13 @@ def _steps_to(visit):
 
 
 def described(first, violation, sequence):
-    """Return the lines that tell a failing sequence. Each step is followed by the peers that it has changed."""
+    """Return the lines that tell a failing sequence from the peers `first` on. Each step is followed by its peers."""
 
     def name(peer):
         return f"peer {peer.me}/{peer.incarnation}"
 
     lines = [f"FOUND: {violation.kind}", "  At first (peers are number/incarnation, entries are term:index):"]
-    lines += [f"       {name(peer)}: {peer}" for peer in first.peers]
+    lines += [f"       {name(peer)}: {peer}" for peer in first]
     for number, step in enumerate(sequence, 1):
         lines.append(f"  {number:2}. {step.words.format(*map(name, step.peers))}.")
         lines += [f"       {name(peer)}: {peer}" for peer in step.peers]

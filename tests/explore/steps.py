@@ -16,9 +16,6 @@ from shardkv.raftlog.messages import RequestVote, VoteReply
 from shardkv.raftlog.types import LEVEL
 from tests.explore.peer import Message, Peer, message_of
 
-CHANGES = ("add", "admit", "remove", "replace", "upgrade")
-FAULTS = ("cut", "late", "restart", "slow", "damage")
-
 
 class Budget(NamedTuple):
     """How many steps of each limited kind a sequence may have. All other steps are unlimited."""
@@ -44,8 +41,9 @@ class Step(NamedTuple):
     places: tuple[int, ...]
     peers: tuple[Peer, ...]
     made: Peer | None = None
-    held: tuple[int, int, Message] | None = None
-    """The places of the receiver and the sender of a message that this step delays, and the message."""
+    held: tuple | None = None
+    """A message that this step delays: the places of its receiver and its sender, the `Sender`, and the `Message`. It is
+    empty if the step delivers that message."""
 
 
 class Moment(NamedTuple):
@@ -114,8 +112,8 @@ def steps(state, left, kinds):
         if one.leads and left.changes:
             yield from _changes(a, peers, left.changes, kinds)
     if state.held:
-        a, b, message = state.held
-        moments = talk(peers[a], peers[b], "receive", peers[b].sender, message)
+        a, b, sender, message = state.held
+        moments = talk(peers[a], peers[b], "receive", sender, message)
         for how, at in (", and its answer is lost", moments[0]), (", and they talk", moments[-1]):
             words = "{0} gets the delayed message of {1}" + how
             yield Step(words, FREE, (a, b), (at.one.rested(), at.two.rested()), at.made, held=())
@@ -135,15 +133,16 @@ def _talks(a, b, one, two, cuts, delays):
             found.append(Step(words + "lost", FAULT, (a, b), pair, at.made))
         if delays:  # it is older than every later heartbeat, whose numbers begin again
             late = message_of(replace(message.body, context=0)) if hasattr(message.body, "context") else message
-            found.append(Step(words + "delayed", FAULT, (a, b), pair, at.made, ((a, b)[side], (b, a)[side], late)))
+            held = (a, b, two.sender, late) if side == 0 else (b, a, one.sender, late)
+            found.append(Step(words + "delayed", FAULT, (a, b), pair, at.made, held))
     return tuple({step[1:]: step for step in reversed(found)}.values())
 
 
 def _elections(a, peers, others, cuts):
     """A leader takes part after it has stepped down. An election that begins no new term is no step."""
-    candidate = _not_leading(peers[a])
+    candidate = stepped_down(peers[a])
     for group in () if candidate.leads else combinations(others, candidate.members.quorum - 1):
-        voters = tuple(_not_leading(peers[b]) for b in group)
+        voters = tuple(stepped_down(peers[b]) for b in group)
         asked = " and ".join(f"{{{place + 1}}}" for place in range(len(group))) or "nobody"
         after = election(candidate, voters)
         if after[0].term > candidate.term and (after[0].leads or after[0].campaigns):
@@ -155,7 +154,8 @@ def _elections(a, peers, others, cuts):
             yield Step(f"{{0}} times out, and asks {asked} for votes", ELECTION, (a, *group), after)
 
 
-def _not_leading(peer):
+def stepped_down(peer):
+    """Return this peer after a time in which it has heard nobody. The only voter of a group still leads then."""
     return peer.after("hear_only") if peer.leads else peer
 
 
@@ -167,6 +167,7 @@ def _alone(a, one, left, faults):
         inputs += [("the disk of {0} catches up", FREE, "set_slow", False), ("{0} restarts", FREE, "restart")]
     else:
         inputs += [("{0} restarts", FAULT, "restart")] * ("restart" in faults)
+        inputs += [("{0} restarts with the other program", FAULT, "switch_program")] * ("switch" in faults)
         inputs += [("the disk of {0} hangs", FAULT, "set_slow", True)] * ("slow" in faults)
         for entry in one.entries if "damage" in faults else ():
             inputs.append((f"{{0}} restarts with entry {entry.index} damaged", FAULT, "restart", entry.index))

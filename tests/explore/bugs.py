@@ -1,0 +1,94 @@
+"""The bugs that the search must find, each with bounds that reach it and with the finding."""
+
+from __future__ import annotations
+
+from tests.explore.bounds import REPLACING
+from tests.mutants.catalogue import MUTANTS
+from tests.mutants.planting import Edit, Mutant
+
+YIELDS = "elif request and sender.yields:"
+
+OWN = (
+    Mutant(
+        "learner-gets-the-longest-log",
+        "a learner gets the first entry of a term before the voters do, and then refuses the vote that a candidate needs",
+        (
+            Edit(
+                "shardkv.raftlog.leadership",
+                "if state.commit < leader.term_start and not state.membership.is_voter(peer):",
+                "if False:",
+            ),
+        ),
+    ),
+    Mutant(
+        "added-peer-refuses-to-heal",
+        "a damaged peer does not start if its log names one voter, although that is another peer",
+        (Edit("shardkv.raftlog.recovery", "latest.voters == (owner,)", "len(latest.voters) == 1"),),
+    ),
+    Mutant(
+        "old-disk-replies-until-the-commit",
+        "the replies of a replaced disk count until its replacement is known to be committed",
+        (Edit("shardkv.raftlog.incarnations", YIELDS, "elif sender.yields:"),),
+    ),
+    Mutant(
+        "superseded-disk-campaigns",
+        "a disk campaigns although its own log names its successor",
+        (Edit("shardkv.raftlog.state", " and not self.superseded", ""),),
+    ),
+    Mutant(
+        "older-program-is-trusted-to-yield",
+        "the requests of a replaced disk are taken although its program still campaigns",
+        (Edit("shardkv.raftlog.incarnations", YIELDS, "elif request:"),),
+    ),
+)
+"""Bugs that the simulation's seeds do not find, so that they are not in tests/mutants."""
+
+BUGS = MUTANTS | {mutant.name: mutant for mutant in OWN}
+
+TWO_LEADERS, CORE_CHECK = "two leaders in one term", "a check of the core fails"
+NO_LEADER, NOT_SERVING = "no leader is elected", "the leader does not serve"
+LACKS, OLD_COPY = "a leader lacks a committed entry", "a peer wrongly believes that its disk is an old copy"
+
+IN_CI = {
+    "failed-replacement-shuts-out-the-leader": ("-e 1 -c 1 --only replace", "a member never catches up"),
+    "healed-peer-is-not-counted": ("-e 1 -f 1 --only damage", NOT_SERVING),
+    "learner-gets-the-longest-log": ("-e 1 --learner new", NO_LEADER),
+    "added-peer-refuses-to-heal": ("-e 1 -c 2 -f 1 --voters 1", "a peer that others could fill does not start"),
+    "old-disk-replies-until-the-commit": (f"{REPLACING} --depth 7", TWO_LEADERS),
+    "superseded-disk-campaigns": (f"{REPLACING} --depth 7", TWO_LEADERS),
+    "vote-for-a-shorter-log": ("-e 1 -w 1 --safety-only", LACKS),
+    "no-consistency-check": ("-e 2 -w 1 --safety-only", "a committed entry is changed"),
+    "read-early-before-the-noop": ("-e 1 -r 1 -f 1 --only restart", CORE_CHECK),
+    "intent-dropped-at-start": ("-w 1 -s 1 -f 1 --only slow", CORE_CHECK),
+    "heartbeat-commits-blindly": ("-w 1", OLD_COPY),
+}
+"""The name of a bug, the bounds, and how the finding begins."""
+
+LONG = {
+    "older-program-is-trusted-to-yield": (f"{REPLACING} --depth 7 --older 1", TWO_LEADERS),
+    "lost-append-waits": ("-w 1", NOT_SERVING),
+    "vote-before-its-save": ("-e 2 -f 1 --only slow --safety-only", TWO_LEADERS),
+    "candidacy-before-its-save": ("-e 2 -f 1 --only slow --safety-only", TWO_LEADERS),
+    "vote-twice-in-a-term": ("-e 2 -f 1 --only cut --safety-only", CORE_CHECK),
+    "vote-by-length-alone": ("-e 2 -w 1 --safety-only", LACKS),
+    "acknowledged-before-its-save": ("-w 1", CORE_CHECK),
+    "leader-counts-its-unsaved-entries": ("-w 1", CORE_CHECK),
+    "stable-over-a-truncation": ("-e 1 -w 1 -f 1 --only slow --safety-only", CORE_CHECK),
+    "commit-an-older-term": ("-e 1 -w 1 --single-entries", CORE_CHECK),
+    "truncate-without-a-conflict": ("-w 2 -f 1 --only late --voters 4 --safety-only", OLD_COPY),
+    "half-is-a-quorum": ("-e 1 -w 1 --voters 2 --safety-only", "a committed entry is changed"),
+    "read-without-a-round": ("-e 1 -r 1", CORE_CHECK),
+    "read-before-the-noop": ("-e 1 -r 1", CORE_CHECK),
+    "read-before-it-is-applied": ("-w 1 -r 1 -f 1 --only slow", CORE_CHECK),
+    "snapshot-keeps-a-conflicting-log": ("-e 1 -w 1 -s 1", CORE_CHECK),
+    "compaction-without-its-base": ("-s 1 -f 1 --only restart", CORE_CHECK),
+    "recovering-peer-votes": ("-e 1 -w 1 -f 1 --only damage --safety-only", LACKS),
+    "lost-entries-not-owed": ("-f 1 --only damage", OLD_COPY),
+    "recovered-too-early": ("-e 1 -w 1 -f 1 --only damage --safety-only", OLD_COPY),
+    "restart-taken-for-an-old-copy": ("-f 1 --only restart", OLD_COPY),
+    "hard-state-not-saved": ("-e 1 -f 1 --only restart damage", OLD_COPY),
+    "suffix-not-removed": ("-e 1 -w 2 -f 1 --only restart --safety-only", CORE_CHECK),
+    "promoted-peer-does-not-vote": ("--voters 1 --learner new", NO_LEADER),
+    "number-of-a-removed-peer-is-free": ("-c 1 --only remove", CORE_CHECK),
+    "two-disks-of-one-learner": ("-e 2 -c 2 --only admit --voters 1 --learner new", OLD_COPY),
+}
