@@ -424,9 +424,9 @@ def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool, owner: tup
     else:
         is_only_voter = len(latest.peers) == 1 or (alone and len(latest.voters) < 2)
     if is_only_voter:
-        raise CorruptLog(
-            f"{found.bad[0] if found.bad else 'the end of the log is missing'}; no other peer has these entries"
-        )
+        damage = found.bad[0] if found.bad else "the end of the log is missing"
+        doubt = "perhaps " if len(latest.voters) > 1 else ""
+        raise CorruptLog(f"{damage}; {doubt}no other peer has these entries")
 
 
 def _write(txn: WriteTxn, base: Base, last: LogId, hard: HardState) -> None:

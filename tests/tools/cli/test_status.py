@@ -364,6 +364,29 @@ def test_no_group_is_called_stuck_while_a_voter_is_absent_whatever_a_cut_log_say
     assert f"{len(recovering)} of 3 peers answer" in told.text and "can elect no leader" not in told.text
 
 
+def leaderless(ids, recovering):
+    peers = Peers({0: [0], 1: ids})
+    for peer in ids:
+        mode = "recovering" if peer in recovering else "voter"
+        peers.said[1, peer] |= {"role": "follower", "leader": None, "mode": mode}
+    return peers
+
+
+def test_recovering_peers_alone_still_tell_the_numbers_of_the_members(status):
+    told = status(leaderless([1, 2, 3], [1, 2, 3]))
+    assert "3 of 3 peers answer" in told.text and "can elect no leader" in told.text
+
+
+@pytest.mark.parametrize("short_logs", [[0], [0, 1]])
+def test_an_absent_voter_that_only_a_recovering_peer_or_the_controllers_know_may_still_help(status, short_logs):
+    peers = leaderless([0, 1, 2], [1])
+    del peers.said[1, 2]
+    for peer in short_logs:
+        peers.said[1, peer] |= {"members": peers.said[1, peer]["members"][:2], "last": [12, 40]}
+    told = status(peers)
+    assert told.code == 1 and "can elect no leader" not in told.text
+
+
 def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
     peers = Peers(THREE)
     peers.repairs = [["rebuild", 0, 1, [1], ""]]

@@ -50,7 +50,7 @@ def test_a_disk_copied_over_another_peers_is_found(tmp_path: Path) -> None:
     assert max(len(one["by"]) for one in standings if "merge" in one) == 2, "two copies are one voter"
 
 
-@pytest.mark.parametrize("recovering", [1, 2])
+@pytest.mark.parametrize("recovering", [1, 2, 3])
 def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: Path, recovering: int) -> None:
     peers = [Made(peer, LOG[:-1] if peer < recovering else LOG, 8).write(tmp_path) for peer in range(3)]
     for directory in peers[:recovering]:
@@ -59,8 +59,8 @@ def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: 
             write_hard(txn, replace(read_hard(txn), mode=Mode.RECOVERING, recover_to=LOG[-1].id, highest=LOG[-1].id))
         log.close()
     out = run(tmp_path)[1]
-    is_blocked = "can elect no leader: server-1-0 and server-1-1 lost log entries" in out
-    assert is_blocked == ("shardkv recover 1" in out) == (recovering == 2)
+    is_blocked = "can elect no leader: server-1-0 and server-1-1 " in out
+    assert is_blocked == ("shardkv recover 1" in out) == (recovering > 1)
     assert "can elect no leader" not in run(*peers[:2])[1], "the intact peer is not at hand"
 
 

@@ -83,13 +83,23 @@ class GroupHealth:
         return any(found.keys() - ABSENT for found in self.problems.values())
 
 
-def members_told(rows: Iterable[PeerRow]) -> list[Member] | None:
+def members_told(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Member] | None:
     """A group's members, as its leader knows them, or else the peer with the most recent log. None if no peer tells them.
     (A leader of an earlier release does not, but its group cannot change its members either.) The last change may not be
-    committed. A recovering peer is not believed, because its log may have been cut back to much older members."""
-    telling = [row for row in running(rows) if row.get("members") and row["mode"] != "recovering"]
-    best = max(telling, key=lambda row: (row["last"][0], row["role"] == "leader", row["last"][1]), default=None)
-    return None if best is None else [Member(*member[:3]) for member in best["members"]]
+    committed.
+
+    The log of a recovering peer may have been cut back to much older members. If that is the most recent one, the peers
+    that are `listed` elsewhere count as voters too."""
+
+    def recency(row: AnsweredRow) -> tuple[int, ...]:
+        return row["last"][0], row["role"] == "leader", row["last"][1], row["mode"] != "recovering"
+
+    best = max((row for row in running(rows) if row.get("members")), key=recency, default=None)
+    if best is None:
+        return None
+    told = [Member(*member[:3]) for member in best["members"]]
+    unknown = set(listed) - {member.peer for member in told} if best["mode"] == "recovering" else set()
+    return [*told, *(Member(peer, True, None) for peer in sorted(unknown))]
 
 
 def _is_majority(rows: Iterable[AnsweredRow], voters: frozenset[int]) -> bool:
@@ -100,7 +110,8 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
     """`rows` must have each member that `members_told` names. A peer is behind if it has not applied the index `goal`; by
     default that is the leader's commit index."""
     members = [row for row in rows if row["state"] != "removed"]
-    told = members_told(rows) or [Member(row["peer"], True, None) for row in members]
+    listed = [row["peer"] for row in members]
+    told = members_told(rows, listed) or [Member(peer, True, None) for peer in listed]
     voters = frozenset(member.peer for member in told if member.votes) & {row["peer"] for row in members}
     learners = frozenset(member.peer for member in told if not member.votes)
     answering = running(members)

@@ -196,7 +196,7 @@ class Search:
         or as many as the controllers have addresses."""
         listed = self._known.listed.get(gid, {})
         answered = [peer_row(gid, peer, *answer, None) for peer, answer in self.answers.get(gid, {}).items()]
-        if (told := members_told(answered)) is not None:
+        if (told := members_told(answered, [*listed, *(row["peer"] for row in answered)])) is not None:
             members = self._not_removed(gid) | {member.peer: member.address or "" for member in told}
             return {peer: listed.get(peer) or address for peer, address in members.items()}
         heard = {peer: address for (group, peer), (address, _) in self.empty.items() if group == gid}

@@ -161,7 +161,9 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
     given_up = told.retired | (claim - told.members if told.num else set())
     down = frozenset(gid for gid, group in groups.items() if group.is_down)
     dead = {gid for gid in down if any(row["state"] == "dead" for row in groups[gid].rows)}
-    blocking = frozenset(name for group in groups.values() for name in group.blocking)
+    addresses = health.routing.addresses if health.routing else {}
+    seen_whole = [group for gid, group in groups.items() if len(addresses.get(gid, ())) <= len(group.members)]
+    blocking = frozenset(name for group in seen_whole for name in group.blocking)
     returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
     empty = [row for row in health.rows if row["state"] == "empty"]
     returned |= {row["address"]: row["name"] for row in (*answering, *empty) if row["gid"] in given_up}

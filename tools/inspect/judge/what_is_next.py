@@ -96,13 +96,12 @@ def _without_a_majority(members: Members, found: Sequence[Finding]) -> frozenset
 
 def _blocking(members: Members) -> Iterator[str]:
     """Yield the names of the recovering voters of each group whose other voters are no majority. A log that was cut may
-    name much older members, so the newest log must be intact, and the logs of all its voters must be at hand."""
+    name much older members, so a lone voter is not believed, and the logs of all known voters must be at hand."""
     for group in members.groups.values():
         logs = [log for log in group.logs if log.facts.mode == "recovering" and not group.learns(log.shape.peer)]
-        newest = max(group.logs, key=lambda log: (log.shape.last, log.facts.mode == "voter"), default=None)
-        if newest is None or newest.facts.mode != "voter" or not group.size:
-            continue
-        if group.electorates[-1] <= {log.shape.peer for log in group.logs} and group.leave_no_majority(logs):
+        at_hand = {log.shape.peer for log in group.logs}
+        is_whole = group.size > 1 and all(voters <= at_hand for voters in group.electorates)
+        if is_whole and group.leave_no_majority(logs):
             yield from (log.disk.owner.name for log in logs if log.disk.owner)
 
 
