@@ -103,7 +103,7 @@ pure: ## Remove what `make fast` has compiled
 test: setup ## Run the tests (all but the slow ones, and those that need a Debian package or the network)
 	$(PY) -m pytest -m "$(TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
-test-changed: lint ## Lint, and run the tests that your change touches, slow ones included; ARGS=--list only names them
+test-changed: $(if $(filter --list,$(ARGS)),setup,lint) ## Lint, and run the tests that your change touches, slow ones included; ARGS=--list only names them
 	@$(PY) -m tests.changed --since "$(SINCE)" --marks "$(CHANGED_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 test-processes: setup ## Of the tests that `make test` leaves out, run those with real processes: two files at a time

@@ -85,7 +85,7 @@ class Checkout:
         if is_test_file(path):
             return {path} & self.test_files
         if path in AFFECT_EVERY_TEST:
-            return set()
+            return self._tests_that_use({path})
         if path.startswith("tests/") and path.endswith(("/conftest.py", "/__init__.py")):
             below = {test for test in self.test_files if test.startswith(f"{folder_of(path)}/")}
             return below | self._tests_that_use({path})
@@ -155,7 +155,7 @@ class Checkout:
             for name in self._names_in(source):
                 for path in self._homes(name):
                     users[path].add(source.path)
-            if source.path.endswith("/conftest.py") and source.path not in AFFECT_EVERY_TEST:
+            if source.path.endswith("/conftest.py"):
                 users[source.path] |= self._fixture_users(source)
         return users
 
@@ -223,7 +223,9 @@ def left_out(touched: dict[str, set[str]], chosen: set[str], checkout: Checkout,
     for path, tests in touched.items():
         if checkout.affects_every_test(path):
             yield f"* {path} can affect every test, also those that were not chosen."
-        elif not tests and not is_test_file(path):
+        elif not tests and is_test_file(path):
+            yield f"* {path} was deleted."
+        elif not tests:
             yield f"* No test was found for {path}."
     yield "* Tests that pytest lists as skipped. `make test-tools` installs what they need."
     yield "* Types, docs, smoke and simulate. `.ci/run` runs everything but the `long` tests."

@@ -91,9 +91,11 @@ def test_a_file_touches_these_tests(path: str, tests: str, tmp_path: Path) -> No
     assert {Path(test).stem.removeprefix("test_") for test in chosen} == set(tests.split())
 
 
-def test_a_helper_of_the_top_conftest_affects_every_test(tmp_path: Path) -> None:
-    write(tmp_path, FILES | {"tests/conftest.py": "PLUGIN = 'tests.support.high'"})
+def test_a_helper_of_the_top_conftest_touches_the_users_of_its_fixtures_and_affects_every_test(tmp_path: Path) -> None:
+    write(tmp_path, FILES | {"tests/conftest.py": "def used():\n    import tests.support.high"})
+    write(tmp_path, {"tests/test_used.py": "def test_it(used): pass"})
     checkout = Checkout(tmp_path, [])
+    assert "tests/test_used.py" in checkout.tests_for("tests/support/low.py")
     assert set(filter(checkout.affects_every_test, FILES)) == {"tests/support/high.py"}
 
 
@@ -150,8 +152,10 @@ def test_a_slow_test_fails_the_run_which_ends_with_what_was_left_out(
 
 def test_a_list_runs_nothing(repository: Path, capfd: pytest.CaptureFixture[str]) -> None:
     write(repository, {"tests/test_new.py": SLOW_AND_LONG})
+    (repository / "tests/test_word.py").unlink()
     assert main(["--list", "-n", "3"], repository) == 0
-    assert f"    tests/test_new.py\n    {TIDY_TESTS}\nLeft out:" in capfd.readouterr().out
+    said = capfd.readouterr().out
+    assert f"    tests/test_new.py\n    {TIDY_TESTS}\nLeft out:" in said and "tests/test_word.py was deleted" in said
 
 
 def test_no_change_a_wrong_commit_and_a_syntax_error_get_one_line_each(
