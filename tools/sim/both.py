@@ -105,7 +105,7 @@ class ClusterFactory:
         for end in sorted(self._ends(cluster)):
             self._faults.events.append((end.time_ms, end.peer, f"is down: {end.why}"))
             if end.traceback:
-                self._faults.missed.append(f"{end.peer} died of a bug:\n{end.traceback}")
+                self._faults.missed.append(_died_of_a_bug(end))
             elif not (end.is_planned or {f"disk_error {end.peer}", f"damage {end.peer}"} & {*self._faults.lines}):
                 self._remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
 
@@ -176,6 +176,8 @@ class ClusterFactory:
         lines = [*self._faults.at_end(), *down_lines(self._down)]
         if self._cluster is None:
             return lines
+        if not self._ready_ms:  # the start has failed, so nobody has judged the ends
+            lines += [_died_of_a_bug(end) for end in self._ends(self._cluster) if end.traceback]
         folder = self._cluster._all_disks()
         calls = zip(self._faults.lines.times_ms, self._faults.lines, strict=True)
         own = [*((time_ms, "the test", line) for time_ms, line in calls), *self._faults.events]
@@ -185,3 +187,7 @@ class ClusterFactory:
             lines.append(f"  {name}: {stored_progress(its, folder / name) if isinstance(its, str) else its}")
         logs = self._cluster._log_lines() if isinstance(self._cluster, ProcessCluster) else []
         return [*lines, f"their disks: {command('shardkv inspect', folder)}", *logs]
+
+
+def _died_of_a_bug(end: PeerEnd) -> str:
+    return f"{end.peer} died of a bug:\n{end.traceback}"

@@ -201,6 +201,14 @@ def test_a_peer_that_dies_of_a_bug_fails_the_test_with_its_traceback(run, plant)
     assert re.search(r"sitecustomize.py.*\d", said), said
 
 
+@pytest.mark.process
+@pytest.mark.pure
+@pytest.mark.parametrize("half", ["real"])
+def test_so_does_one_that_dies_while_the_cluster_starts(run):
+    said = run(DEADLY + "RaftCore.on_time = after_a_commit", NO_FAULT)
+    assert "1 failed" in said and re.search(r"died of a bug:\n.*Traceback", said), said
+
+
 OTHER_ENDS = """
 async def test_it(shardkv_both):
     async with shardkv_both(**ONE | {"replicas": 3}) as cluster:
