@@ -54,6 +54,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if worker := getattr(config, "workerinput", None):
         os.environ[PORTS_VARIABLE] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
     config.pluginmanager.import_plugin("tests.support.file_times")
+    config.pluginmanager.import_plugin("tests.any_speed")
     config.addinivalue_line("markers", "real_starts: its programs are not forks; see tests/support/forks.py")
     if not config.getoption("--real-starts"):
         config.pluginmanager.register(ForkedPrograms())
