@@ -33,6 +33,7 @@ CODE = re.compile(r"  # (?:fails|exit code (\d))")
 ELSEWHERE = {
     "simulated-network.md": "tests/tools/simnet/test_page.py",
     "testing-asyncio.md": "tests/tools/simnet/test_page.py",
+    "testing-libraries.md": "tests/tools/simnet/test_page.py",
     "simulated-disks.md": "tests/tools/simnet/test_page.py",
     "other-test-tools.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",

@@ -11,7 +11,7 @@ from shardkv.tools.sim.faults import FAULTS as OF_CLUSTERS
 from shardkv.tools.simnet.faults import FAULTS as OF_WORLDS
 from shardkv.tools.simnet.faults import USUAL
 
-PAGE = (Path(__file__).parents[2] / "docs/testing/faults.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/testing/faults.md").read_text().partition("\n## ")[0]
 ROWS = [[cell.strip(" `") for cell in row.split("|")[1:-1]] for row in re.findall(r"(?m)^\| `.*", PAGE)]
 
 

@@ -16,6 +16,8 @@ SAME = (
     *((cut, f"partition-{cut}") for cut in CUTS),
 )
 """The name of a fault, and the other one that it also has."""
+OF_CONNECTIONS = ("reset", "silent-links", "clogged-links", "unreachable", "dns-error")
+"""The faults that "connections" stands for."""
 
 
 def name_in(name: str, known: Collection[str]) -> str:
@@ -24,11 +26,12 @@ def name_in(name: str, known: Collection[str]) -> str:
 
 
 def kinds_in(kinds: Iterable[str], known: Collection[str]) -> tuple[str, ...]:
-    """The faults that a user has named, by their names in `known`. As in `chaos`, "partition" stands for all cuts. Raises
-    `ValueError`."""
+    """The faults that a user has named, by their names in `known`. As in `chaos`, "partition" stands for all cuts.
+    "connections" stands for the faults of connections, and "all" for all that are known. Raises `ValueError`."""
+    groups: dict[str, Iterable[str]] = {"partition": CUTS, "connections": OF_CONNECTIONS, "all": known}
     found: list[str] = []
     for kind in [kinds] if isinstance(kinds, str) else kinds:
-        found += CUTS if kind == "partition" else [name_in(kind, known)]
+        found += groups[kind] if kind in groups and set(groups[kind]) <= set(known) else [name_in(kind, known)]
     if unknown := [kind for kind in found if kind not in known]:
         names = (name_in(name, [same[0] for same in SAME]) for name in known)
         raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(names)}")

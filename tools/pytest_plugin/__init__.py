@@ -79,7 +79,8 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "sim_sweep(*hosts, recovery=False, most=500, runs=None): run a simulated test for each crash point and disk state",
+        "sim_sweep(*hosts, kinds=['crash'], recovery=False, most=500, runs=None): "
+        "run a simulated test once for each fault at each point",
     )
 
 

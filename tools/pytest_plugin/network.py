@@ -13,8 +13,8 @@ import inspect
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Generator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from itertools import zip_longest
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from shardkv.tools.pytest_plugin.both import REMARKS
 from shardkv.tools.pytest_plugin.items import command_words, is_ours, state_if_any, state_of, uses
 from shardkv.tools.pytest_plugin.options import given, second_name
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 OTHER_MARKS = ("trio", "anyio", "asyncio")
 """By these marks other plugins recognize their tests."""
+ON_TRIO = 'a test with `world` runs on Trio; only the programs of `world.host(..., backend="asyncio")` run on asyncio'
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -46,12 +48,32 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
     setattr(owner, name, plain)  # from where pytest takes it when the test runs
     items = list(collector._genfunctions(name, plain))
     if all(uses(item, "world") for item in items):
+        _skip_asyncio_twins(items)
         return items
     if own is None:  # its `world` is a parameter, so the test is none of ours
         delattr(owner, name)
     else:
         setattr(owner, name, own)
     return None
+
+
+def _backend_in(values: dict[str, Any]) -> object:
+    """The name of anyio's backend, which may come with options."""
+    backend = values.get("anyio_backend")
+    return backend[0] if isinstance(backend, tuple) and backend else backend
+
+
+def _skip_asyncio_twins(items: list[pytest.Function]) -> None:
+    """anyio's case for asyncio would only repeat the one for Trio, under a wrong name."""
+    cases: dict[object, list[tuple[pytest.Function, list[int]]]] = {"trio": [], "asyncio": []}
+    for item in items:
+        params = item.callspec.params if hasattr(item, "callspec") else {}
+        if isinstance(backend := _backend_in(params), str) and backend in cases:
+            cases[backend].append((item, [id(value) for name, value in params.items() if name != "anyio_backend"]))
+    twins = [others for item, others in cases["trio"] if all(mark.name != "skip" for mark in item.own_markers)]
+    for item, others in cases["asyncio"]:
+        if others in twins:
+            item.add_marker(pytest.mark.skip(reason=f"it would repeat the case for Trio: {ON_TRIO}"))
 
 
 def _may_get_our_world(collector: Any, test: object) -> bool:
@@ -70,9 +92,9 @@ def _plain(test: Callable[..., Any]) -> Callable[..., Any]:
     def plain(*args: Any, **kwargs: Any) -> Any:
         return test(*args, **kwargs)
 
-    marks = getattr(test, "pytestmark", [])
+    marks, takes_backend = getattr(test, "pytestmark", []), "anyio_backend" in inspect.signature(test).parameters
     plain.pytestmark = [  # type: ignore[attr-defined]
-        mark for mark in marks if mark.name not in OTHER_MARKS and "anyio_backend" not in mark.args
+        mark for mark in marks if mark.name not in OTHER_MARKS and (takes_backend or "anyio_backend" not in mark.args)
     ]
     plain._shardkv_in_world = True  # type: ignore[attr-defined]
     plain._trio_test_runner_wrapped = True  # type: ignore[attr-defined]  # a mark of the whole module says "trio"
@@ -96,6 +118,35 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
+@contextmanager
+def _without_asyncio_mark(item: Any) -> Iterator[None]:
+    """pytest-asyncio warns if the mark of a class or module reaches a test that it does not run. `-m` still needs it."""
+    closest = item.get_closest_marker
+    item.get_closest_marker = lambda name, default=None: default if name == "asyncio" else closest(name, default)
+    try:
+        yield
+    finally:
+        del item.get_closest_marker
+
+
+def _remarks(item: pytest.Function) -> Iterator[str]:
+    if _backend_in(item.funcargs or {}) == "asyncio":
+        yield f"`anyio_backend` says asyncio, but {ON_TRIO}"
+    for name, found in item._fixtureinfo.name2fixturedefs.items():
+        func = found[-1].func
+        is_async = inspect.iscoroutinefunction(inner := inspect.unwrap(func)) or inspect.isasyncgenfunction(inner)
+        if is_async and getattr(func, "_force_asyncio_fixture", False):
+            yield f"the fixture `{name}` of pytest-asyncio runs outside of the world, on the real network and clock"
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[None, Any, None]:
+    """Keep the remarks about a test for the summary. A warning would fail suites that have passed so far."""
+    outcome = yield
+    if call.when == "call" and outcome.excinfo is None and runs_in_world(item) and (remarks := list(_remarks(item))):
+        setattr(outcome.get_result(), REMARKS, remarks)
+
+
 # --- what happened -------------------------------------------------------------------------------------------------------
 
 
@@ -104,12 +155,13 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """Write down what happens in the world of a test, and compare it with a second run, if these options are given."""
     world = state.world if (state := state_if_any(item)) and state.reported else None
     twice, file = given(item.config, "--sim-twice"), given(item.config, "--sim-events")
-    if world is None or not (twice or file):
-        yield
-        return
     events: list[Event] = []
-    world._trace.log = lambda *event: events.append(event)
-    outcome = yield
+    if world is not None and (twice or file):
+        world._trace.log = lambda *event: events.append(event)
+    with _without_asyncio_mark(item) if runs_in_world(item) else nullcontext():
+        outcome = yield
+    if world is None:
+        return
     try:
         if file:
             _write_events(Path(file), item.name, world, events)

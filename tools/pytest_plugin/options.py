@@ -40,11 +40,13 @@ def seed_range(text: str) -> range:
 
 
 def crash_points(text: str) -> str:
-    """Check a choice of crash points. The losses are those of `shardkv.tools.simnet.disk`, which must not be imported yet."""
+    """Check a choice of crash points. The losses and faults are those of `simnet`, which must not be imported yet."""
     cut = "[1-9][0-9]*:(lost|kept|torn[123]|state[1-9][0-9]*)"
-    if not re.fullmatch(f"all|none|{cut}(,{cut})?", text):
+    fault = "[1-9][0-9]*:(reset|silent-links|clogged-links|unreachable|dns-error|cancel)"
+    if not re.fullmatch(f"all|none|{cut}(,{cut})?|{fault}", text):
         raise ArgumentTypeError(
-            f"{text!r} is not all, none, or a point with lost, kept, stateN or torn1 to torn3, like 17:lost"
+            f"{text!r} is not all, none, or a point with lost, kept, stateN or torn1 to torn3, like 17:lost, "
+            "or with a kind of fault, like 17:reset"
         )
     return text
 

@@ -1,4 +1,4 @@
-"""The marker `sim_sweep`: a test in a world is played for every crash point (`shardkv.tools.simnet.sweeps.sweep`).
+"""The marker `sim_sweep`: a test in a world is played for every point and fault (`shardkv.tools.simnet.sweeps.sweep`).
 
 Those plays are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is one.
 So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one play.
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from shardkv.tools.simnet.sweeps.play import Play
     from shardkv.tools.simnet.sweeps.sweep import Cause, Ending
 
-MARKER = 'sim_sweep("host", ..., recovery=False, most=500, runs=None)'
+MARKER = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
 """The attribute of a report that says what was tried. Workers send it along."""
 OWN_WORLD = (
@@ -46,7 +46,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
             problem=f"The marker is {MARKER}: names of hosts, and `most` and `runs` are None or at least 1."
         )
     else:
-        verdict = _swept(item, marker)
+        try:
+            kinds = _kinds_of(marker)
+        except ValueError as error:
+            verdict = Verdict(problem=f"sim_sweep: {error}.")
+        else:
+            verdict = _swept(item, marker, kinds)
     state_of(item).verdict = verdict
 
 
@@ -57,37 +62,58 @@ def _marker_of(item: pytest.Item) -> Any:
     if len(marks) < 2:
         return next(iter(marks), None)
     hosts = [name for mark in marks for name in mark.args] if all(mark.args for mark in marks) else []
-    return pytest.mark.sim_sweep(*hosts, **{key: value for mark in marks[::-1] for key, value in mark.kwargs.items()})
+    options = {key: value for mark in marks[::-1] for key, value in mark.kwargs.items()}
+    if "kinds" in options:
+        options["kinds"] = [kind for mark in marks for kind in _named_kinds(mark)]
+    return pytest.mark.sim_sweep(*hosts, **options)
+
+
+def _named_kinds(marker: Any) -> list[Any]:
+    kinds = marker.kwargs.get("kinds")
+    return ["crash"] if kinds is None else list(kinds) if isinstance(kinds, list | tuple) else [kinds]
+
+
+def _kinds_of(marker: Any) -> tuple[str, ...]:
+    """The faults that the marker asks for, without names of groups. Raises `ValueError`."""
+    from shardkv.tools.common.fault_names import kinds_in
+    from shardkv.tools.simnet.sweeps.play import KINDS
+
+    if not (named := _named_kinds(marker)) or not all(isinstance(kind, str) for kind in named):
+        raise ValueError('`kinds` is a list of names, such as ["connections", "cancel"]')
+    kinds = kinds_in(named, KINDS)
+    if marker.kwargs.get("recovery") and "crash" not in kinds:
+        raise ValueError('`recovery=True` needs "crash" among the kinds')
+    return kinds
 
 
 def _is_right(marker: Any) -> bool:
     limits = [marker.kwargs.get(name) for name in ("most", "runs")]
     return (
         all(isinstance(name, str) for name in marker.args)
-        and marker.kwargs.keys() <= {"recovery", "most", "runs"}
+        and marker.kwargs.keys() <= {"kinds", "recovery", "most", "runs"}
         and isinstance(marker.kwargs.get("recovery", False), bool)
         and all(limit is None or (type(limit) is int and limit > 0) for limit in limits)
     )
 
 
-def _swept(item: pytest.Item, marker: Any) -> Verdict:
+def _swept(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> Verdict:
     from shardkv.tools.simnet.sweeps.play import Cut, Play
     from shardkv.tools.simnet.sweeps.sweep import Sweep
 
     state, points = state_of(item), given(item.config, "--sim-points")
     if points not in (None, "all"):
         parts = [cut.split(":") for cut in points.split(",") if cut != "none"]
-        state.play = Play(marker.args, [Cut(int(number), loss) for number, loss in parts])
+        state.play = Play(marker.args, [Cut(int(number), loss) for number, loss in parts], kinds=kinds)
         state.play.copies, state.play.alone = True, not parts
         return Verdict(f"{'only ' + points if parts else 'no point'} was tried, as asked for")
-    sweep = Sweep(marker.args, **marker.kwargs)
+    sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _named_kinds(marker)})
     if points == "all":
         sweep.most = sweep.most_failures = None
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
     failed: dict[Play, pytest.TestReport] = {}
     sweep.run(partial(_play_unreported, item, failed))
     verdict = Verdict(sweep.summary(), sweep.problem, causes=sweep.causes())
-    state.play = Play(marker.args)
+    state.play = Play(marker.args, kinds=kinds)
     if sweep.failures and not sweep.problem:  # one that is expected must not hide one that is not
         state.play = min((play for play, _ in sweep.failures), key=lambda play: (not failed[play].failed, play.size()))
         state.play.copies = True

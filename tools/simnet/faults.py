@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from shardkv.tools.common.cuts import CUTS, Cut, Hosts
+from shardkv.tools.common.cuts import CLIENTS, CUTS, Cut, Hosts
 from shardkv.tools.simnet.files.moments import AFTER_A_SEND
+from shardkv.tools.simnet.net.breaking import can_break_at_a_packet
+from shardkv.tools.simnet.net.tcp import End
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
@@ -41,6 +43,8 @@ ALL_AGAIN = 0.8
 PROMISES = (1, 2, 2, 3)
 """At which send behind a sync a strike comes. Always the first would never let an exchange get far."""
 IN_A_SYNC = ("in fsync", "in fdatasync")
+AT_A_PACKET = 0.3
+"""How likely a fault of a connection strikes at each packet, if it waits for one."""
 
 Aim = Callable[[str, float], float]
 """How likely a strike is at a moment, given its name and weight."""
@@ -133,8 +137,44 @@ def _disk_error(world: World, name: str, rng: Random) -> Callable[[], None]:
 def _cut(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
     everybody = list(world.net.hosts)
     group = everybody[1:] if len(everybody) > 3 else everybody  # the test's own host is the first
-    links = cut.draw(Hosts(everybody, (world.here.name,), group, name), rng)
+    clients = [world.here.name]
+    if cut is CLIENTS and not world.here._ports.has_connected:
+        ports = world.net._ports.values()
+        found = [host.name for host in ports if host.has_connected and not host.has_listened]
+        servers = [host.name for host in ports if host.has_listened]
+        clients, group = (found, servers) if found and servers else (clients, group)
+    links = cut.draw(Hosts(everybody, clients, group, name), rng)
     return partial(world.net.mend, world.net.cut(links))
+
+
+def _break(kind: str, world: World, name: str, rng: Random) -> Callable[[], None]:
+    """Break all connections of the host now, or wait for a packet and break only its connection. Short connections would
+    escape the first way, and idle ones the second."""
+    net = world.net
+
+    def at_a_packet(end: End, when: str) -> None:
+        is_chosen = name in (end.host.name, end.far_host.name) and can_break_at_a_packet(end, kind)
+        if is_chosen and rng.random() < AT_A_PACKET:
+            stop_waiting()
+            net._break(end, kind)
+
+    def stop_waiting() -> None:
+        if at_a_packet in net._packet_watchers:
+            net._packet_watchers.remove(at_a_packet)
+
+    if rng.random() < 0.5 or not net._break_all(kind, name):
+        net._packet_watchers.append(at_a_packet)
+    return stop_waiting
+
+
+def _unreachable(world: World, name: str, rng: Random) -> Callable[[], None]:
+    world.net.make_unreachable(name)
+    return partial(world.net._end_unreachable, name)
+
+
+def _dns_error(world: World, name: str, rng: Random) -> Callable[[], None]:
+    world.net.fail_lookups(name)
+    return partial(world.net._end_failing_lookups, name)
 
 
 FAULTS: dict[str, Happens] = {
@@ -148,8 +188,11 @@ FAULTS: dict[str, Happens] = {
 }
 """All kinds, by name. `docs/testing/faults.md` says what each of them does."""
 USUAL = tuple(FAULTS)
-"""Those that happen unless the test names others. Few programs are made to outlast the faults of disks."""
-FAULTS |= {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
+"""Those that happen unless the test names others. New kinds never join them, or old tests would change."""
+OF_DISKS: dict[str, Happens] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
+FAULTS |= OF_DISKS
+FAULTS |= {kind: partial(_break, kind) for kind in ("reset", "silent-links", "clogged-links")}
+FAULTS |= {"unreachable": _unreachable, "dns-error": _dns_error}
 
 
 def draw(

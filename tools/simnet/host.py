@@ -13,6 +13,7 @@ from outcome import Outcome, acapture
 
 from shardkv.tools.simnet.base import tasks
 from shardkv.tools.simnet.base.current import HOST, HostCrashed, refuse
+from shardkv.tools.simnet.base.doubts import Doubts
 from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.disk.model import SWEPT_VERSIONS, VERSIONS
 from shardkv.tools.simnet.files.folder import Folder
@@ -175,6 +176,15 @@ class Host:
         if is_unsynced and not self._recovers and HOST.get(None) is not self._system:
             self._moments.returns_without_a_sync()
         return value
+
+    def unhandled_errors(self) -> list[str]:
+        """The exceptions so far in callbacks of asyncio, and in tasks that nobody has awaited: a line for each class and
+        place. asyncio only logs them, so they fail no test by themselves. A Trio host has none, because there they end
+        the world."""
+        errors, loop = Doubts(unhandled=dict(self._system.doubts.unhandled)), self._system.loop
+        for error, at_s in loop.unseen_errors() if loop is not None else ():
+            errors.note_error(error, at_s)
+        return list(errors.report(self.name))
 
     async def _live(self, life: int, ready: trio.Event) -> None:
         """The root of all tasks of the host, from a start to the next crash."""

@@ -1,4 +1,4 @@
-"""The network as a test sees it: hosts by their names, and cuts between them."""
+"""The network as a test sees it: hosts by their names, cuts between them, and faults of their connections."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partiti
 from shardkv.tools.simnet.base.seeds import Trace
 from shardkv.tools.simnet.base.virtual_time import VirtualClock
 from shardkv.tools.simnet.host import Host
+from shardkv.tools.simnet.net import breaking
 from shardkv.tools.simnet.net.links import LinkConditions, Links
 from shardkv.tools.simnet.net.ports import Ports
+from shardkv.tools.simnet.net.tcp import End
 
 
 class Network(Links):
@@ -59,8 +61,10 @@ class Network(Links):
         self._blocked.isolated[name] = frozenset(self.hosts)
 
     def rejoin(self, name: str) -> None:
-        """Remove all cuts between a host and others."""
+        """Remove all cuts between a host and others, and end its `make_unreachable` and `fail_lookups`."""
         self.mend(self._blocked.of_host(self._known(name)))
+        self._end_unreachable(name)
+        self._end_failing_lookups(name)
 
     def partition(self, *sides: Iterable[str], others: Literal["connected", "cut"] = "connected") -> None:
         """Cut the links between hosts of different sides. Earlier cuts end.
@@ -72,14 +76,68 @@ class Network(Links):
         self.cut(links)
 
     def heal(self) -> None:
-        """Remove all cuts."""
+        """Remove all cuts, and end each `make_unreachable` and `fail_lookups`."""
         self.mend(set(self._blocked))
+        for name in self.hosts:
+            self._end_unreachable(name)
+            self._end_failing_lookups(name)
+
+    def reset(self, name: str, other: str | None = None) -> int:
+        """Reset the open TCP connections to and from a host, or only those with `other`. Returns how many there were.
+
+        Both sides get `ConnectionResetError`, and the data on its way is lost."""
+        return self._break_all("reset", name, other)
+
+    def silence(self, name: str, other: str | None = None, *, full_buffers: bool = False) -> int:
+        """Drop all further packets of the open TCP connections to and from a host, or only of those with `other`. Returns
+        how many there were. New connections work.
+
+        With `full_buffers`, neither side has room to write any more."""
+        return self._break_all("clogged-links" if full_buffers else "silent-links", name, other)
+
+    def make_unreachable(self, name: str) -> None:
+        """Fail the open and new TCP connections to and from a host with `EHOSTUNREACH`, and drop its datagrams, until
+        `rejoin` or `heal`."""
+        self._unreachable.add(self._known(name))
+        self._note(f"{name} is unreachable")
+        self._break_all("unreachable", name)
+
+    def fail_lookups(self, name: str) -> None:
+        """Raise `socket.gaierror` in other hosts that look up this host's name, until `rejoin` or `heal`."""
+        self._unresolvable.add(self._known(name))
+        self._note(f"lookups of {name} fail")
+
+    def _end_unreachable(self, name: str) -> None:
+        if name in self._unreachable:
+            self._unreachable.remove(name)
+            self._note(f"{name} is reachable again")
+
+    def _end_failing_lookups(self, name: str) -> None:
+        if name in self._unresolvable:
+            self._unresolvable.remove(name)
+            self._note(f"lookups of {name} work again")
+
+    def _break_all(self, kind: str, name: str, other: str | None = None) -> int:
+        """Break each open connection of this host, also if only one side still knows it. Returns how many there were."""
+        names, found = set(self._all_known([name, other or name])), dict[End, None]()
+        for end in (end for host in self._ports.values() for end in host.ends):
+            if names <= {end.host.name, end.far_host.name} and breaking.can_break(end, kind) and end.peer not in found:
+                found[end] = None
+        for end in found:
+            self._break(end, kind)
+        return len(found)
+
+    def _break(self, end: End, kind: str) -> None:
+        self._note(breaking.describe(end, kind))
+        breaking.break_connection(end, kind)
 
     def reaches(self, source: Host, target: Host) -> bool:
         """Whether a packet may pass now, as far as cuts go."""
         return not self._blocked or self._blocked.passes(source.name, target.name)
 
     def _reaches(self, source: Ports, target: Ports) -> bool:
+        if self._unreachable and self._has_no_route(source, target):
+            return False
         return self.reaches(self.hosts[source.name], self.hosts[target.name])  # a test may have replaced that method
 
     def _swallow(self, source: str, target: str) -> None:

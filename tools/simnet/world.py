@@ -20,7 +20,7 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
-from shardkv.tools.common.fault_names import kinds_in
+from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.simnet import other_tools
 from shardkv.tools.simnet.asyncio import standins as asyncio_standins
@@ -30,7 +30,7 @@ from shardkv.tools.simnet.base.seeds import Trace, sub_rng
 from shardkv.tools.simnet.base.system import Simulation, System
 from shardkv.tools.simnet.base.time_calls import dates_in_place
 from shardkv.tools.simnet.base.virtual_time import VirtualClock, run_virtual
-from shardkv.tools.simnet.faults import FAULTS, USUAL, Fault, Plan, draw, draw_overlapping, inject
+from shardkv.tools.simnet.faults import FAULTS, OF_DISKS, USUAL, Fault, Plan, draw, draw_overlapping, inject
 from shardkv.tools.simnet.files import databases, statements
 from shardkv.tools.simnet.files import log_handlers as log_handlers
 from shardkv.tools.simnet.files import name_calls as name_calls
@@ -43,6 +43,7 @@ from shardkv.tools.simnet.net.names import Names
 from shardkv.tools.simnet.net.socket_calls import SocketFactory
 from shardkv.tools.simnet.network import Network
 from shardkv.tools.simnet.report import PACKETS, Packet, picture
+from shardkv.tools.simnet.sweeps.cancellable import Cancellable
 from shardkv.tools.simnet.sweeps.play import Play
 
 T = TypeVar("T")
@@ -249,19 +250,23 @@ class World:
         have ended when this returns. The peers of a simulated cluster are hosts, too: by default they get half of the faults.
         Raises `ValueError` for a name that is no host.
 
+        The faults of disks and of connections happen only if `kinds` names them. "connections" stands for all faults of
+        connections, and "all" for every kind.
+
         With `overlap`, faults strike during each other, and `every_s` is the mean time from one bunch of them to the next.
         Hosts go down again and again and are back within milliseconds, a kill is followed by a power cut, and all `hosts`
         lose their power at once, as far as `kinds` has "kill" and "crash".
         """
         kinds = kinds_in(kinds, FAULTS)
         chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
-        names = [name for name in chosen or self.net.hosts if name != self.here.name]
+        may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
+        names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]
         if not names:
             raise ValueError("faults need a host other than the test's own: make one with `world.host`")
         if not chosen and self._made and (peers := [name for name in names if name not in self._made]):
             names = self._made * len(peers) + peers * len(self._made)  # a cluster has many hosts: it gets half
         own = [name for name in names if name in self._made]
-        if not own and (of_disks := [kind for kind in kinds if kind not in USUAL]):
+        if not own and (of_disks := [kind for kind in kinds if kind in OF_DISKS]):
             raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
         begin_s = self.now()
         if self._plan is None:
@@ -278,9 +283,17 @@ class World:
 
     def _on_a_real_folder(self, fault: Fault, own: list[str]) -> Fault:
         """A peer keeps nothing in the folder of its host. So a fault of that disk goes to one of the test's `own` hosts."""
-        if fault.kind in USUAL or fault.host in own:
+        if fault.kind not in OF_DISKS or fault.host in own:
             return fault
         return fault._replace(host=self.rng("disk fault", fault.begin_s).choice(own))
+
+    def cancellable(self) -> Cancellable:
+        """Mark a call for `sim_sweep(kinds=["cancel"])`, on Trio or asyncio: `with world.cancellable() as call:`.
+
+        The sweep cancels the block at each step of its host, one step in each run, as if a deadline had passed there.
+        The test goes on after the block, and `call.cancelled` is true. Without such a sweep, the block just runs.
+        """
+        return Cancellable(self._sweep)
 
     # --- running -------------------------------------------------------------------------------------------------------
 
@@ -328,10 +341,12 @@ class World:
         return found[0]
 
     def _attach(self, play: Play) -> None:
-        """Be one run of a sweep. That is strict: a crash that loses less than a real one would count as tried."""
+        """Be one run of a sweep. With crashes, it is strict: a crash that loses less than a real one would count as tried."""
         play.begin(self.seed, self._made)
-        self._sweep = self._disks.sweep = play
-        self.strict = True
+        self._sweep = play
+        play.watch_network(self.net, self._simulation)
+        if "crash" in play.kinds:
+            self._disks.sweep, self.strict = play, True
 
     def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Start a task of the world; if it does not run yet, as soon as it does."""

@@ -23,7 +23,9 @@ def changed(program: str, diff: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("names", "count"), [("simulated-network simulated-disks", 9), ("testing-asyncio", 2)])
+@pytest.mark.parametrize(
+    ("names", "count"), [("simulated-network simulated-disks", 9), ("testing-asyncio", 2), ("testing-libraries", 3)]
+)
 def test_the_page_is_true(tmp_path: Path, names: str, count: int) -> None:
     page = "".join((DOCS / f"testing/{name}.md").read_text(encoding="utf-8") for name in names.split())
     commands, said = 0, ""

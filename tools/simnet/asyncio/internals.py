@@ -104,6 +104,12 @@ def has_unseen_error(task: asyncio.Task[Any]) -> bool:
     return bool(task._log_traceback)
 
 
+def error_of(task: Any) -> BaseException:
+    """The exception of a failed task. Unlike with `Task.exception`, it does not count as retrieved afterwards."""
+    error: BaseException = task._exception
+    return error
+
+
 def settings_of(executor: Any) -> tuple[int, Callable[[], object]]:
     """Of a `ThreadPoolExecutor`: how many threads it may have, and what a new one calls first."""
     if executor._shutdown:
@@ -120,7 +126,7 @@ def check() -> None:
         for owner, names in (
             (BaseSelectorEventLoop, "_make_self_pipe _write_to_self _check_closed _run_once"),
             (asyncio, "_get_running_loop _set_running_loop _enter_task _leave_task"),
-            (asyncio.Task, "_log_traceback"),
+            (asyncio.Task, "_log_traceback _exception"),
         ):
             for name in names.split():
                 getattr(owner, name)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import traceback
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +23,6 @@ from shardkv.tools.simnet.asyncio.selector import Selector
 from shardkv.tools.simnet.asyncio.standins import OWN_LOOP, loops, seeded_hash
 from shardkv.tools.simnet.asyncio.threads import Pool, settle
 from shardkv.tools.simnet.base.current import HOST, playing, refuse
-from shardkv.tools.simnet.base.own_code import own_line
 from shardkv.tools.simnet.base.standins import NO_PROCESSES
 from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.base.tasks import hidden
@@ -74,6 +72,8 @@ class Loop(internals.SteppedLoop):
         super().__init__(self.selector)
         self.sleep: trio.CancelScope | None = None
         """Around the wait for the next callback."""
+        self.has_new_work = False
+        """Whether it has got a callback or a timer during that wait. Otherwise a socket has woken it."""
         self.pools: WeakKeyDictionary[ThreadPoolExecutor, Pool] = WeakKeyDictionary()
         self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         self.contexts: dict[asyncio.Task[Any], Context] = {}
@@ -125,6 +125,7 @@ class Loop(internals.SteppedLoop):
 
     def call_at(self, when: float, callback: Any, *args: *Args, context: Any = None) -> asyncio.TimerHandle:
         """The test may call it while the loop sleeps."""
+        self.has_new_work = True
         self._wake()
         return super().call_at(when, callback, *args, context=context)
 
@@ -197,6 +198,7 @@ class Loop(internals.SteppedLoop):
     def scheduled(self, callback: object, context: Context) -> None:
         """See `SteppedLoop`."""
         self.note_task(callback, context)
+        self.has_new_work = True
         self._wake()
 
     def note_task(self, callback: object, context: Context) -> None:
@@ -222,6 +224,9 @@ class Loop(internals.SteppedLoop):
             if internals.has_unseen_error(task) and not playing.dying:
                 self._failed[task] = None
                 task._failed_s = self.host.simulation.clock.now  # type: ignore[attr-defined]  # its `__del__` needs it
+        if self.host.after_a_step and not playing.dying:
+            for watcher in list(self.host.after_a_step):
+                watcher()
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -249,6 +254,9 @@ class Loop(internals.SteppedLoop):
         self._is_quiet = True
 
     def _report(self, error: BaseException, task: object) -> None:
-        line = own_line(reversed(list(traceback.walk_tb(error.__traceback__))))
-        kind = type(error).__name__ + (f" at {line}" if line else "")
-        self.host.doubts.note_unhandled(kind, error, getattr(task, "_failed_s", self.host.simulation.clock.now))
+        self.host.doubts.note_error(error, getattr(task, "_failed_s", self.host.simulation.clock.now))
+
+    def unseen_errors(self) -> list[tuple[BaseException, float]]:
+        """The errors of the tasks that nobody has awaited so far, each with its time. asyncio has not logged them yet."""
+        failed: list[Any] = [task for task in self._failed if internals.has_unseen_error(task)]
+        return [(internals.error_of(task), task._failed_s) for task in failed]

@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 SPINS, SPINS_S = 100, 0.001
 """So many iterations without a wait take this long. Programs poll with `sleep(0)`, and so does anyio when it cancels."""
+LATE_S = 0.001
+"""How late the loop may notice a socket, if a timer is due by then."""
 MOST_SPINS = 1_000_000
 """After so many iterations without a wait, the world is ended."""
 
@@ -39,6 +41,7 @@ class Process:
 
     def __init__(self, host: System, life: int, ends_turn: Callable[[], bool]) -> None:
         self._host, self._life, self._ends_turn = host, life, ends_turn
+        self._lateness = host.simulation.rng("lateness", host.name, life)
         self._scope = trio.CancelScope(shield=True)
         """When the world ends, the loop and its threads go on until the cancelled tasks have ended."""
 
@@ -114,6 +117,14 @@ class Process:
     async def _sleep(self, timeout_s: float | None) -> None:
         now = trio.current_time()
         until = inf if timeout_s is None else max(now + timeout_s, nextafter(now, inf))
+        self.loop.has_new_work = False
+        await self._sleep_until(until)
+        # A real loop takes time to wake up, so a packet and a timer can share an iteration. Only the packet waits for that.
+        left_s = until - trio.current_time()
+        if 0 < left_s < LATE_S and not self.loop.has_new_work and left_s < LATE_S * self._lateness.random():
+            await self._sleep_until(until)
+
+    async def _sleep_until(self, until: float) -> None:
         try:
             with trio.CancelScope(deadline=until) as self.loop.sleep:
                 await trio.sleep_forever()

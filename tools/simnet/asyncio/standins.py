@@ -98,10 +98,14 @@ def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.
 
 
 def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
-    """Servers such as uvicorn log each `BaseException`, also those with which a world ends their tasks."""
-    host = host_or_none()
-    if host is None or not host.on_asyncio or not (playing.dying or host.simulation.is_ending):
-        real(logger, record)
+    """Keep logged exceptions for the report. asyncio's own are there already."""
+    if (host := host_or_none()) is not None and host.on_asyncio:
+        if playing.dying or host.simulation.is_ending:
+            return  # servers such as uvicorn also log the exceptions with which a world ends their tasks
+        error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
+        if error is not None and record.levelno >= logging.WARNING and logger.name != "asyncio":
+            host.doubts.note_error(error, host.simulation.clock.now, is_handled=True)
+    real(logger, record)
 
 
 loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from shardkv.tools.simnet.base.module_state import ModuleState
+from shardkv.tools.simnet.base.own_code import own_line
 
 MOST_NAMED = 3
 
@@ -34,14 +36,18 @@ class Doubts:
     """Databases that do not sync each commit."""
     unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
     """The exceptions that asyncio only logs, by class and line: the time and text of the first, and their number."""
+    logged: dict[str, tuple[float, str, int]] = field(default_factory=dict)
+    """The same for the exceptions that a program on asyncio has caught and logged as errors."""
     was_not_awaited: bool = False
     """The test has shut down an executor in which this host still had jobs."""
 
-    def note_unhandled(self, kind: str, error: BaseException, at_s: float) -> None:
-        """A callback has failed, or a task that nobody awaits."""
-        new = at_s, str(error).partition("\n")[0][:200], 0
-        old = self.unhandled.get(kind, new)
-        self.unhandled[kind] = *min(old, new)[:2], old[2] + 1
+    def note_error(self, error: BaseException, at_s: float, *, is_handled: bool = False) -> None:
+        """A callback has failed, or a task that nobody awaits. If `is_handled`, the program has logged the error itself."""
+        line = own_line(reversed(list(traceback.walk_tb(error.__traceback__))))
+        kind = type(error).__name__ + (f" at {line}" if line else "")
+        known, new = self.logged if is_handled else self.unhandled, (at_s, str(error).partition("\n")[0][:200], 0)
+        old = known.get(kind, new)
+        known[kind] = *min(old, new)[:2], old[2] + 1
 
     def at_kill(self, host: str) -> Iterator[Doubt]:
         """What is wrong when its programs end."""
@@ -74,9 +80,10 @@ class Doubts:
 
     def report(self, host: str) -> Iterator[str]:
         """Lines for the report of a failure."""
-        for kind, (at_s, text, count) in sorted(self.unhandled.items(), key=lambda item: item[1]):
-            when = f"{f'{count} times, first ' if count > 1 else ''}after {at_s:.4f} s"
-            yield f"{host} had an unhandled {kind}, {when}{text and ': '}{text}"
+        for what, errors in (("had an unhandled", self.unhandled), ("logged the exception", self.logged)):
+            for kind, (at_s, text, count) in sorted(errors.items(), key=lambda item: item[1]):
+                when = f"{f'{count} times, first ' if count > 1 else ''}after {at_s:.4f} s"
+                yield f"{host} {what} {kind}, {when}{text and ': '}{text}"
         if self.was_not_awaited:
             yield f"the test did not wait for the jobs in an executor of {host}: use `await host.run(executor.shutdown)`"
         for did, files in (("read", self.read), ("written", self.written)):

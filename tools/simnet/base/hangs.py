@@ -11,7 +11,7 @@ import trio
 from trio.lowlevel import Task
 
 from shardkv.tools.simnet.base.current import HOST
-from shardkv.tools.simnet.base.own_code import SIMULATOR
+from shardkv.tools.simnet.base.own_code import SIMULATOR, Line
 from shardkv.tools.simnet.base.system import System
 from shardkv.tools.simnet.base.tasks import tree
 
@@ -76,6 +76,15 @@ def place(task: Task) -> str:
     (frame, line), called = frames[at], [frame.f_code.co_qualname for frame, _ in frames[at + 1 : at + 2]]
     what = "".join(", for its tasks" if name == "NurseryManager.__aexit__" else f", in {name}" for name in called)
     return f"{who}{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line}){what}"
+
+
+def awaiting(coro: Any) -> str:
+    """Where a coroutine stands: the innermost line of a library, if there is one, and that of the program."""
+    like: Any = SimpleNamespace(coro=coro)
+    frames = [(frame, line) for frame, line in _frames(like) if not _is_in(frame, (*PLUMBING, "anyio"))]
+    own = [(frame, line) for frame, line in frames if _is_program(frame)]
+    lines = dict.fromkeys(str(Line(frame.f_code, line)) for frame, line in (*frames[-1:], *own[-1:]))
+    return f"at {', called from '.join(lines) or 'an unknown line'}"
 
 
 def _frames(task: Task) -> Frames:

@@ -72,6 +72,9 @@ class EventLoop(Protocol):
     def tasks(self) -> list[Any]:
         """Those that have not ended."""
 
+    def unseen_errors(self) -> list[tuple[BaseException, float]]:
+        """The errors of those that nobody has awaited so far, each with its time."""
+
     async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
         """Await a function of Trio in one of them."""
 
@@ -97,6 +100,8 @@ class System:
         """Whether its programs may use relative paths. That costs a system call whenever it is their turn."""
         self.on_asyncio = False
         self.loop: EventLoop | None = None
+        self.after_a_step: list[Callable[[], None]] = []
+        """In a sweep, these are called after each turn of a Trio task, and after each callback of the asyncio loop."""
         self.parts: dict[type, Any] = {System: self}
         """What the folders above keep for this host, by its class."""
 

@@ -18,6 +18,7 @@ from shardkv.tools.simnet.base.virtual_time import VirtualClock
 if TYPE_CHECKING:
     from shardkv.tools.simnet.net.ports import Ports
     from shardkv.tools.simnet.net.sockets import Socket
+    from shardkv.tools.simnet.net.tcp import End
 
 Address = tuple[str, int]
 """An IP address and a port. IPv4 addresses are never written as IPv6 ones here."""
@@ -69,12 +70,23 @@ class Links:
         self._adjust: Callable[[str, str, LinkConditions], LinkConditions] | None = None
         """For a simulated cluster, which has faults of its own: gets a source, a target and their conditions, and returns
         those that hold."""
+        self._unreachable: set[str] = set()
+        self._unresolvable: set[str] = set()
+        """The hosts whose names cannot be looked up now."""
+        self._packet_watchers: list[Callable[[End, str], None]] = []
+        """They are called before and after each TCP packet arrives, with its sender, and may break the connection."""
+        self._fails_lookup: Callable[[Ports, Ports], bool] = lambda asker, target: False
+        """A sweep decides with this whether one lookup fails."""
 
     # --- packets -----------------------------------------------------------------------------------------------------
 
     def _reaches(self, source: Ports, target: Ports) -> bool:
         """Whether a packet may pass now, as far as cuts go. Only a `Network` has cuts."""
         return True
+
+    def _has_no_route(self, source: Ports, target: Ports) -> bool:
+        """Whether one of two hosts is unreachable."""
+        return source is not target and not self._unreachable.isdisjoint((source.name, target.name))
 
     def _between(self, source: Ports, target: Ports) -> LinkConditions:
         """What holds in one direction."""

@@ -76,6 +76,8 @@ class Names(trio.abc.HostnameResolver):
             yield "::1" if family == socket.AF_INET6 else "127.0.0.1"
             return
         host = next((host for host in self.net._ports.values() if host.name.lower() == name), None)
+        if host and host is not here and (host.name in self.net._unresolvable or self.net._fails_lookup(here, host)):
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         yield from host.addresses if host else _unknown(name, list(self.net._ports))
 
     def name_of(self, address: Any, flags: int = 0) -> tuple[str, str]:

@@ -68,6 +68,8 @@ class Ports:
         self.name, self.power, self.pace, self._rng = system.name, system.power, system.pace, system.rng
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[End, None] = {}
+        self.has_connected = self.has_listened = False
+        """Whether it has ever addressed another host, and ever waited at a port. That tells clients from servers."""
         self._claims: dict[tuple[str, int], list[Claim]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_PORT
@@ -101,6 +103,7 @@ class Ports:
         ip, port = address
         if ip not in ANYWHERE and ip not in self.addresses and ip != "::1" and not ip.startswith("127."):
             fail(errno.EADDRNOTAVAIL)
+        self.has_listened |= protocol == "udp" and port != 0
         port = port or self._free_port(protocol)
         claim = Claim((ip, port), options, both)
         self.check(protocol, claim)

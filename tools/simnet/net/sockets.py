@@ -284,6 +284,7 @@ class Socket(RealSocket):
         except OSError:
             claim.user, self.waits = None, _Unconnected()
             raise
+        self.host.has_listened = True
 
     def accept(self) -> tuple[Socket, Any]:
         """See `socket.socket`."""
@@ -535,6 +536,12 @@ class _PairEnd(End):
         """See `End`."""
         self.unread -= size
         self._has_room()
+
+    def _watch_window(self) -> None:
+        """There are no probes."""
+
+    def _drop_unsent(self) -> None:
+        """All that was written is at the other side."""
 
     def _transmit(self, packet: bytes) -> None:
         self._other.take(packet)

@@ -4,7 +4,8 @@ A connection is two `End`s. What one side writes travels as one packet per write
 order. Where a packet is lost or a link is cut, the data waits here and is sent again after 0.2 s, 0.4 s and so on, as
 Linux does; after `GIVE_UP_S`, or `TCP_USER_TIMEOUT`, the sender's side ends with a time-out and the other side knows
 nothing. A program that does not read stops the one that writes: `window` is the most that a connection holds in one
-direction. On a link with a bandwidth, a long write arrives piece by piece."""
+direction. What exceeds the other side's receive buffer travels at once, too, but counts as unsent: it is taken back if the
+sender's side dies. On a link with a bandwidth, a long write arrives piece by piece."""
 
 from __future__ import annotations
 
@@ -13,6 +14,7 @@ import select
 import socket
 from collections import deque
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from shardkv.tools.simnet.base.current import fail
@@ -55,9 +57,19 @@ class Options(dict[tuple[int, int], int]):
         return self.get((socket.SOL_SOCKET, socket.SO_LINGER)) == 0
 
     @property
+    def user_timeout_s(self) -> float:
+        """TCP_USER_TIMEOUT, or infinity if it is not set."""
+        return self.get((socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 0) / 1000 or inf
+
+    @property
     def give_up_s(self) -> float:
         """How long data may stay unacknowledged."""
-        return self.number(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(GIVE_UP_S * 1000)) / 1000
+        return GIVE_UP_S if self.user_timeout_s == inf else self.user_timeout_s
+
+    @property
+    def receive_bytes(self) -> int:
+        """The size of the receive buffer."""
+        return self.get((socket.SOL_SOCKET, socket.SO_RCVBUF)) or BUFFER_BYTES
 
 
 class Listener(Waitable):
@@ -119,9 +131,12 @@ class End(Waitable):
         """This side has sent its end of the data; it has got the other side's."""
         self.swallowed = False
         """Something on the way acknowledges what this side sends, and passes nothing on."""
+        self._silenced = False
+        """Something on the way drops all packets of this connection, for good."""
         self._reads_no_more = False
         """The program has shut down reading. What arrives can still be read, but reading never waits."""
         self.unread = 0
+        self.has_sent = False
         self._buffer: deque[bytes] = deque()
         self._in_flight: deque[bytes] = deque()
         self._due = 0.0
@@ -131,11 +146,23 @@ class End(Waitable):
         """Since when nothing that was sent has been acknowledged."""
         self._pause_s = 0.0
         self._read_meanwhile = 0
+        self._read_at = 0.0
+        """When the other program last read something that this side has sent."""
+        self._probes_window = False
         self._tls = False
         self._heard_at = 0.0
         self._probes = self._prober = 0
         """How many questions whether it is still there are unanswered; the number of the latest timer for them."""
         host.ends[self] = None
+
+    @property
+    def far_host(self) -> Ports:
+        """The host of the other side."""
+        return self.net._addresses.get(self.remote[0], self.host)
+
+    def _tell_packet_watchers(self, when: str) -> None:
+        for watcher in list(self.net._packet_watchers):
+            watcher(self, when)
 
     # --- connecting ------------------------------------------------------------------------------------------------
 
@@ -144,21 +171,27 @@ class End(Waitable):
         if self.dead:
             return
         target = self.net._host_at(self.remote[0], self.host)
+        self.host.has_connected |= target is not self.host
         arrives = self.net._delay(self.host, target)
         self.net._clock.later(arrives, partial(self._knock, target, tries, arrives))
 
     def _knock(self, target: Ports, tries: int, took: float) -> None:
         """The first packet is there, if nothing was in its way. An answer that would be lost counts as a lost packet."""
         net = self.net
+        self._tell_packet_watchers("before it is made")
+        if net._has_no_route(self.host, target):
+            self.fail(errno.EHOSTUNREACH)
         if self.dead:
             return
         listener = target.listener_at(self.remote) if target.power.up else None
-        lost = not target.power.up or not net._reaches(self.host, target) or not net._reaches(target, self.host)
+        lost = not self._is_answered_by(target)
         full = listener is not None and len(listener.queue) > listener.backlog
         if lost or full or net._loses(self.host, target) or net._loses(target, self.host):
-            pause = CONNECT_RETRY_S * 2 ** (tries - 1) - took
-            again = partial(self.dial, tries + 1) if tries < CONNECT_TRIES else partial(self.fail, errno.ETIMEDOUT)
-            net._clock.later(max(pause, 0.0), again)
+            pause_s = CONNECT_RETRY_S * 2 ** (tries - 1)
+            left_s = self.options.user_timeout_s - (pause_s - CONNECT_RETRY_S)
+            is_last = tries == CONNECT_TRIES or left_s <= pause_s
+            again = partial(self.fail, errno.ETIMEDOUT) if is_last else partial(self.dial, tries + 1)
+            net._clock.later(max(min(pause_s, left_s) - took, 0.0), again)
             return
         back = net._delay(target, self.host)
         if listener is None:
@@ -170,6 +203,7 @@ class End(Waitable):
         peer.connected = True
         peer._due = peer._heard_at = net._clock.now + back
         net._trace.add("connect", net._clock.now, self.label, peer.label)
+        peer.keep_alive()
         listener.queue.append(peer)
         listener.wake_reader()
         net._clock.later(back, self._answered)
@@ -180,6 +214,7 @@ class End(Waitable):
             self._heard_at = self.net._clock.now
             self.keep_alive()
             self.wake_writer()
+            self._tell_packet_watchers("just after it is made")
 
     # --- what the program does -------------------------------------------------------------------------------------
 
@@ -211,10 +246,7 @@ class End(Waitable):
     def window(self) -> int:
         """How much may be on its way or unread at the other side."""
         sending = self.options.number(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
-        receiving = BUFFER_BYTES
-        if self.peer is not None:
-            receiving = self.peer.options.number(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
-        return sending + receiving
+        return sending + (BUFFER_BYTES if self.peer is None else self.peer.options.receive_bytes)
 
     def _raise_error(self) -> None:
         if self.error:
@@ -235,8 +267,11 @@ class End(Waitable):
         if taken and not self.swallowed:
             self.host.watcher.sending()
             self.unread += len(taken)
+            self.has_sent = True
             self.net._carried[self.host.name, self._other.host.name] += len(taken)
             self._send_data(taken)
+            if not self._probes_window and self.unread > self._other.options.receive_bytes:
+                self._watch_window()
             self.host.watcher.sent()
         return len(taken)
 
@@ -276,6 +311,7 @@ class End(Waitable):
             self._read_meanwhile += size  # this side cannot know it yet
             return
         self.unread -= size
+        self._read_at = self.net._clock.now
         if self.has_writer and self.writable:
             self.net._clock.later(self.net._delay(self._other.host, self.host), self._has_room)
 
@@ -315,6 +351,7 @@ class End(Waitable):
         if not self.dead:
             self.dead = self.closed = True
             if self.peer is not None:
+                self._drop_unsent()
                 self._transmit(RESET)
         self._forget_if_over()
 
@@ -324,6 +361,14 @@ class End(Waitable):
         if not sent_arrives:
             self._in_flight.clear()
             self._epoch += 1
+        self._drop_unsent()
+
+    def silence(self, *, full_buffer: bool) -> None:
+        """No packet of this side arrives any more. With `full_buffer` it is as if the program had written all that fits."""
+        self._silenced = True
+        if full_buffer and self.connected and not self.dead:
+            self.unread = max(self.unread, self.window)
+            self._wait_for_answer()
 
     def fail(self, code: int) -> None:
         """The connection is over, by no wish of the program. What has arrived can still be read."""
@@ -332,9 +377,22 @@ class End(Waitable):
             self.error = code
             self._in_flight.clear()
             self._epoch += 1
+            self._drop_unsent()
             self.wake_reader()
             self.wake_writer()
             self._forget_if_over()
+
+    def _drop_unsent(self) -> None:
+        """This side has died. What does not fit into the other side's receive buffer has never left this host."""
+        if (peer := self.peer) is None or self.unread <= (room := peer.options.receive_bytes):
+            return
+        for packets in (peer._buffer, self._in_flight):
+            for _ in range(len(packets)):
+                packet = packets.popleft()
+                if room > 0:
+                    packets.append(packet if packet is FIN or packet is RESET else packet[:room])
+                room -= 0 if packet is FIN or packet is RESET else len(packet)
+        peer.read_ended &= room >= 0
 
     def _forget_if_over(self) -> None:
         if self.closed and (self.dead or (self.write_ended and self.read_ended)):
@@ -368,10 +426,12 @@ class End(Waitable):
 
     def _arrive(self, epoch: int, lost: bool) -> None:
         """The next packet reaches the other host, if nothing is in its way."""
+        net, peer = self.net, self._other
+        if net._packet_watchers and epoch == self._epoch and self._in_flight:
+            self._tell_packet_watchers(f"before {self._name_of(self._in_flight[0])} from {self.host.name} arrives")
         if epoch != self._epoch or not self._in_flight:
             return
-        net, peer = self.net, self._other
-        if lost or not peer.host.power.up or not net._reaches(self.host, peer.host):
+        if lost or self._silenced or not peer.host.power.up or not net._reaches(self.host, peer.host):
             if self._in_flight[0] is RESET:  # is sent once
                 self._in_flight.clear()
             else:
@@ -391,18 +451,25 @@ class End(Waitable):
             self._wait_for_answer()
         else:
             self._heard_at = net._clock.now
+        if net._packet_watchers:
+            self._tell_packet_watchers(f"just after {self._name_of(packet)} from {self.host.name} has arrived")
+
+    @staticmethod
+    def _name_of(packet: bytes) -> str:
+        return "the end of the data" if packet is FIN else "a reset" if packet is RESET else "data"
 
     def take(self, packet: bytes) -> None:
         """A packet of the other side has arrived."""
         self._heard_at = self.net._clock.now
         if packet is RESET:
-            self._was_reset()
+            self.was_reset()
         elif packet is FIN:
             self.read_ended = True
             self.wake_reader()
             self._forget_if_over()
         elif self.closed:
             self.dead = True
+            self._drop_unsent()
             self.answer_with_reset()
             self._forget_if_over()
         elif self.write_ended and self._reads_no_more:
@@ -412,9 +479,12 @@ class End(Waitable):
             self._buffer.append(packet)
             self.wake_reader()
 
-    def _was_reset(self) -> None:
+    def was_reset(self) -> None:
+        """A reset has arrived."""
         if self.over:
             self.fail(0)
+        elif self.peer is None:
+            self.fail(errno.ECONNREFUSED)
         else:
             self.fail(errno.EPIPE if self.read_ended and not self.write_ended else errno.ECONNRESET)
 
@@ -423,13 +493,18 @@ class End(Waitable):
         other = self._other
 
         def arrives() -> None:
-            if self.net._reaches(self.host, other.host) and not self.swallowed:
+            if self.net._reaches(self.host, other.host) and not self.swallowed and not self._silenced:
                 self.net._trace.add("reset", self.net._clock.now, self.label, other.label)
-                other._was_reset()
+                other.was_reset()
 
         self.net._clock.later(self.net._delay(self.host, other.host), arrives)
 
     # --- what is not answered ----------------------------------------------------------------------------------------
+
+    def _is_answered_by(self, target: Ports) -> bool:
+        """Whether a packet would get there now, and its answer back."""
+        reaches = self.net._reaches
+        return not self._silenced and target.power.up and reaches(self.host, target) and reaches(target, self.host)
 
     def _wait_for_answer(self) -> None:
         if self._silent_since is None:
@@ -442,8 +517,7 @@ class End(Waitable):
             return
         net, peer = self.net, self._other
         silent_s = net._clock.now - self._silent_since
-        passes = peer.host.power.up and net._reaches(self.host, peer.host) and net._reaches(peer.host, self.host)
-        if not passes or net._loses(self.host, peer.host):
+        if not self._is_answered_by(peer.host) or net._loses(self.host, peer.host):
             if silent_s >= self.options.give_up_s - 1e-6:
                 self.fail(errno.ETIMEDOUT)
                 return
@@ -457,6 +531,30 @@ class End(Waitable):
             self._stalled = False
             for packet in self._in_flight:
                 self._fly(packet)
+        elif peer.dead:  # the data had arrived before that, but not its acknowledgement
+            peer.answer_with_reset()
+
+    def _watch_window(self) -> None:
+        """More is written than the other side's receive buffer holds, so Linux probes its window until it opens."""
+        self._probes_window, self._read_at = True, self.net._clock.now
+        self.net._clock.later(RESEND_S[0], self._probe_window)
+
+    def _probe_window(self) -> None:
+        peer, now = self._other, self.net._clock.now
+        if self.dead or self.unread <= peer.options.receive_bytes:
+            self._probes_window = False
+            return
+        if not self._is_answered_by(peer.host):
+            self._wait_for_answer()
+        elif peer.dead:
+            peer.answer_with_reset()
+        elif sum(map(len, peer._buffer)) < peer.options.receive_bytes:  # the link is slow, and the window is open
+            self._read_at = now
+        closed_s = now - self._read_at
+        if (left_s := self.options.user_timeout_s - closed_s) < 1e-6:
+            self.fail(errno.ETIMEDOUT)
+        else:
+            self.net._clock.later(min(closed_s + RESEND_S[0], RESEND_S[1], left_s), self._probe_window)
 
     def keep_alive(self) -> None:
         """Ask an idle other side whether it is still there, if the program has set SO_KEEPALIVE."""
@@ -475,10 +573,12 @@ class End(Waitable):
             self._probes = 0
             net._clock.later(idle_s - quiet_s, partial(self._probe, prober))
             return
-        if peer.host.power.up and net._reaches(self.host, peer.host) and net._reaches(peer.host, self.host):
-            if peer.gone:
+        if self._silent_since is not None:  # Linux sends no probes while data waits for its acknowledgement
+            net._clock.later(idle_s, partial(self._probe, prober))
+            return
+        if self._is_answered_by(peer.host):
+            if peer.dead:
                 peer.answer_with_reset()
-                return
             self._heard_at = net._clock.now
             self._probe(prober)
             return

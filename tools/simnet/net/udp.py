@@ -70,6 +70,7 @@ class UdpPort(Waitable):
         net, host = self.net, self.net._host_at(target[0], self.host)
         ip = self.local[0] if self.local[0] not in ANYWHERE else self.host.address_towards(target[0])
         source = (ip, self.local[1])
+        self.host.has_connected |= host is not self.host
         self.host.watcher.sending()
         copies = 2 if self._twice(host) else 1
         for _ in range(copies):

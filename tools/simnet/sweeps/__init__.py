@@ -1,5 +1,6 @@
-"""A crash at each point of a test, with each disk state that it can leave. The caller makes a world for each run.
+"""A fault at each point of a test: a crash, a broken connection or a cancellation. The caller makes a world for each run.
 
-sweep  chooses the runs, and groups their failures
-play   one run: counts the points of `files.moments`, and cuts the power at the chosen ones
+sweep        chooses the runs, and groups their failures
+play         one run: counts the points, and causes a fault at the chosen ones
+cancellable  the calls that a test marks, whose steps are points
 """

@@ -1,19 +1,23 @@
-"""One run of a test in a sweep: it counts the crash points, cuts the power at the chosen ones, and keeps what happened.
+"""One run of a test in a sweep: it counts the points, causes a fault at the chosen ones, and keeps what happened.
 
-A point is a moment of `moments`. The same seed leads there again, so it needs no name but its number. `Play` checks that it
-is the same way. The recovery from a crash has points of its own, which are numbered anew.
+A point is a moment of `moments`, the arrival of a packet, a lookup, or a step during a marked call.
+The same seed leads there again, so it needs no name but its number. `Play` checks that it is the same way.
+The recovery from a crash has points of its own, which are numbered anew.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
+from shardkv.tools.common.fault_names import OF_CONNECTIONS
 from shardkv.tools.powercut.rules import ONE_SIDED
 from shardkv.tools.simnet.base.current import HOST
+from shardkv.tools.simnet.base.system import Simulation
 from shardkv.tools.simnet.disk.call_log import CallLog
 from shardkv.tools.simnet.disk.model import LOSSES
 from shardkv.tools.simnet.disk.states import DiskState, DiskStates
@@ -24,7 +28,13 @@ from shardkv.tools.simnet.files.host_files import (
     RelativePaths,
 )
 from shardkv.tools.simnet.files.moments import AFTER_A_RUN, AFTER_A_SEND, AROUND_A_SYNC
+from shardkv.tools.simnet.net import breaking
+from shardkv.tools.simnet.net.links import Links
+from shardkv.tools.simnet.net.ports import Ports
+from shardkv.tools.simnet.net.tcp import End
 
+KINDS = ("crash", *OF_CONNECTIONS, "cancel")
+"""The faults that a sweep can try."""
 OTHER_CUTS = "all combinations with the test's own power cuts"
 MOST_COPIES = 3
 
@@ -36,13 +46,16 @@ class Point(NamedTuple):
     where: str
     time_s: float
     trace: str
+    kinds: tuple[str, ...] = ()
+    """The faults that can happen here. Empty at a point for power cuts."""
 
     def __str__(self) -> str:
         return f"{self.host}{self.where}, after {self.time_s:.6f} s, trace {self.trace[:8]}"
 
 
 class Cut(NamedTuple):
-    """A power cut at the point with this number, from 1. `loss` is one of `LOSSES`, or a name that `DiskStates` gives."""
+    """A power cut at the point with this number, from 1. `loss` is one of `LOSSES`, or a name that `DiskStates` gives.
+    For any other fault, it is the name of that kind."""
 
     number: int
     loss: str
@@ -71,9 +84,13 @@ class Play(trio.abc.Instrument):
     """
 
     def __init__(
-        self, hosts: Sequence[str], cuts: Sequence[Cut] = (), expected: Sequence[Sequence[Point]] = ()
+        self,
+        hosts: Sequence[str],
+        cuts: Sequence[Cut] = (),
+        expected: Sequence[Sequence[Point]] = (),
+        kinds: Sequence[str] = ("crash",),
     ) -> None:
-        self.hosts, self.cuts, self.expected = hosts, cuts, expected
+        self.hosts, self.cuts, self.expected, self.kinds = hosts, cuts, expected, kinds
         self.copies = False
         """Copy the host's folder after each power cut, to a place beside it."""
         self.alone = False
@@ -94,6 +111,10 @@ class Play(trio.abc.Instrument):
         self.states: DiskStates | None = None
         """All that its last cut could have left, if that is the one that loses everything."""
         self.crashes: list[Crash] = []
+        self.active: set[str] = set()
+        """The swept hosts that have had a packet or a lookup. The point itself belongs to only one of two such hosts."""
+        self.fault = ""
+        """What has happened at its point, for people, unless that was a power cut."""
         self.gaps: set[str] = set()
         """What a sweep of this test does not try."""
         self.paused = False
@@ -107,11 +128,11 @@ class Play(trio.abc.Instrument):
         self.relative_paths = RelativePaths()
         self._due: Cut | None = None
         self._difference = self._no_state = ""
-        self._recovered = False
+        self._recovered = self._has_ended = False
 
     def sweeps(self, host: HostFiles) -> bool:
         """Whether this host is one of those that the sweep crashes."""
-        return host.name in self.made and (not self.hosts or host.name in self.hosts)
+        return "crash" in self.kinds and host.name in self.made and (not self.hosts or host.name in self.hosts)
 
     def watches(self, host: HostFiles) -> bool:
         """Whether what this host does now has points."""
@@ -123,25 +144,79 @@ class Play(trio.abc.Instrument):
         """See `trio.abc.Instrument`."""
         if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
             host.part(HostFiles).moments.after_a_turn(task)
+            for watcher in () if host.on_asyncio else list(host.after_a_step):
+                watcher()
 
     def reach(self, host: HostFiles, where: str, what: str = "") -> bool:
         """A host that it watches is at a point: `what` is its name, and `where` describes it for people.
         Returns whether it is to crash there."""
-        world, stage = host.system.simulation, len(self.struck)
-        self.found.append(point := Point(host.name, where, world.clock.now, world.trace.hexdigest()))
-        number = len(self.found)
         if what not in AROUND_A_SYNC:
             self._check_renames(host)
+        if cut := self._count(host.name, where):
+            self._due = cut
+        elif self.struck and what == AFTER_A_SEND:
+            self._recovered = True
+        return cut is not None
+
+    def _count(self, host: str, where: str, kinds: tuple[str, ...] = ()) -> Cut | None:
+        """Note a point. Returns the fault that is due there."""
+        world, stage = self._world, len(self.struck)
+        self.found.append(point := Point(host, where, world.clock.now, world.trace.hexdigest(), kinds))
+        number = len(self.found)
         if stage < len(self.expected) and point != (first := self.expected[stage][number - 1]):
             self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
         elif stage < len(self.cuts) and number == self.cuts[stage].number:
+            cut = self.cuts[stage]
+            if cut.loss not in kinds if kinds else cut.loss in KINDS:
+                self._no_state = f"Point {number} has no {cut.loss}: it is for {', '.join(kinds) or 'crashes'}."
+                return None
             self.struck.append(point)
-            self.found, self._due = [], self.cuts[stage]
-            world.note(f"the sweep is at {self._due}")
-            return True
-        elif stage and what == AFTER_A_SEND:
-            self._recovered = True
-        return False
+            self.found = []
+            world.note(f"the sweep is at {cut}")
+            return cut
+        return None
+
+    # --- other faults than power cuts ----------------------------------------------------------------------------------
+
+    def watch_network(self, net: Links, world: Simulation) -> None:
+        """Get to know the world. Its packets and lookups are points, as far as `kinds` asks for their faults."""
+        self._world = world
+        if kinds := tuple(kind for kind in breaking.EFFECTS if kind in self.kinds):
+            net._packet_watchers.append(partial(self._at_a_packet, kinds))
+        if "dns-error" in self.kinds:
+            net._fails_lookup = self._at_a_lookup
+
+    def offer(self, host: str, where: str, kinds: tuple[str, ...]) -> str:
+        """This is a point for these kinds of fault. Returns the one that the caller has to cause now, if any."""
+        if self.struck or self._difference or self._has_ended or (cut := self._count(host, where, kinds)) is None:
+            return ""
+        self._recovered = True
+        return cut.loss
+
+    def tell(self, fault: str) -> None:
+        """Put the fault that has happened into the reports."""
+        self.fault = fault
+        self._world.note(fault)
+
+    def _swept_one(self, *hosts: Ports) -> str:
+        names = [host.name for host in hosts if host.name in (self.hosts or self.made)]
+        self.active.update(names)
+        return names[0] if names else ""
+
+    def _at_a_packet(self, kinds: tuple[str, ...], end: End, when: str) -> None:
+        host = self._swept_one(end.host, end.far_host)
+        kinds = tuple(kind for kind in kinds if breaking.can_break_at_a_packet(end, kind))
+        if host and kinds and (kind := self.offer(host, f" {when}", kinds)):
+            self.tell(f"{breaking.describe(end, kind)}, {when}")
+            breaking.break_connection(end, kind)
+
+    def _at_a_lookup(self, asker: Ports, target: Ports) -> bool:
+        host = self._swept_one(target, asker)
+        if fails := bool(host and self.offer(host, f" at a lookup of {target.name}", ("dns-error",))):
+            self.tell(f"a lookup of {target.name} by {asker.name} fails")
+        return fails
+
+    # --- power cuts ----------------------------------------------------------------------------------------------------
 
     def _check_renames(self, host: HostFiles) -> None:
         """The program goes on, and may rely on its renames."""
@@ -150,7 +225,7 @@ class Play(trio.abc.Instrument):
 
     def numbers(self) -> list[int]:
         """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
-        last = {point.host: point for point in self.found}
+        last = {point.host: point for point in self.found if not point.kinds}
         return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
 
     def lose_files(self, host: HostFiles, disk: Folder, life: int) -> list[str]:
@@ -180,6 +255,8 @@ class Play(trio.abc.Instrument):
 
     def _loss_of(self, host: HostFiles) -> str:
         """What a power cut leaves now. Empty if the seed decides."""
+        if self.fault:
+            return ""
         if not self.struck:  # the test's own power cut is a point, so other runs try its other states
             return "" if host.moments.where or self.alone else "kept"
         loss = self.cuts[len(self.struck) - 1].loss
@@ -203,8 +280,8 @@ class Play(trio.abc.Instrument):
 
     def end(self, disks: Disks) -> None:
         """The test has ended."""
-        self.folder = str(disks.folder)
-        last = {point.host: point.where for point in self.found}
+        self.folder, self._has_ended = str(disks.folder), True
+        last = {point.host: point.where for point in self.found if not point.kinds}
         for host in filter(self.watches, () if self.cuts else disks.hosts.values()):
             self._check_renames(host)
             if host.disk is not None and not host.disk.is_synced() and last.get(host.name) != AFTER_A_RUN:
@@ -215,7 +292,7 @@ class Play(trio.abc.Instrument):
 
     def missed(self) -> str:
         """Why it has not crashed where it was to. Empty if it has."""
-        if (stage := len(self.struck)) == len(self.cuts):
+        if (stage := len(self.struck)) == len(self.cuts) or self._no_state:
             return self._no_state
         what = f"point {self.cuts[stage].number}{' of the recovery' if stage else ''}"
         if not self.expected:
@@ -232,7 +309,9 @@ class Play(trio.abc.Instrument):
         return len(self.crashes), sum(crash.lost_calls for crash in self.crashes), *(cut.number for cut in self.cuts)
 
     def explanation(self) -> Iterator[str]:
-        """Its power cuts, with the file calls before each."""
+        """Its fault, and its power cuts with the file calls before each."""
+        if self.fault:
+            yield self.fault
         for crash in self.crashes:
             yield f"{crash.title}. Its file calls until then:{'' if crash.calls else ' none'}"
             yield from (f"  {line}" for line in crash.calls)

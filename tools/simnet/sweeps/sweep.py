@@ -1,4 +1,4 @@
-"""Crash at every point: a test runs once to find the points of its hosts, and then again for each point and disk state.
+"""A fault at every point: a test runs once to find its points, and then again for each point and disk state or kind of fault.
 
 The points take turns, each with its next state. So if the runs are used up, all points have had their first states.
 """
@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from shardkv.tools.common.fault_names import kinds_in
 from shardkv.tools.powercut.rules import TOO_MUCH
 from shardkv.tools.simnet.base.current import HostCrashed
 from shardkv.tools.simnet.base.own_code import is_installed, is_tool
 from shardkv.tools.simnet.base.seeds import sub_rng
 from shardkv.tools.simnet.disk.model import LOSSES
-from shardkv.tools.simnet.sweeps.play import Cut, Play
+from shardkv.tools.simnet.sweeps.play import KINDS, Cut, Play
 
 MOST_POINTS = 500
 MOST_FAILURES = 20
@@ -28,6 +29,12 @@ UNCAUGHT = (
     "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
     "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
 )
+NO_POINT = {
+    "crash": "no program sends anything, or changes a file in its folder",
+    "cancel": "no call inside of `with world.cancellable():` ran",
+    "dns-error": "no name was looked up",
+}
+"""Why a kind of fault has no point. The other kinds need a connection."""
 
 
 def is_timeout(error: BaseException) -> bool:
@@ -93,6 +100,14 @@ class _Point:
     failed_at: int = 0
     skipped: bool = False
 
+    @classmethod
+    def of(cls, before: Play, number: int) -> _Point:
+        """Neighbours begin with different kinds of fault, so that each kind is tried early."""
+        kinds = deque(before.found[number - 1].kinds)
+        kinds.rotate(-number)
+        cuts = iter([Cut(number, kind) for kind in kinds or ["lost"]])
+        return cls(before, number, next(cuts), cuts)
+
 
 @dataclass
 class _Stage:
@@ -107,7 +122,7 @@ class _Stage:
         self.found += len(points)
         if most is not None and len(points) > (room := most - len(self.chosen)):
             points = _sample(points, room)
-        new = [_Point(play, number, Cut(number, "lost")) for play, number in points]
+        new = [_Point.of(play, number) for play, number in points]
         self.chosen += new
         self.waiting.extendleft(reversed(new))
 
@@ -126,6 +141,8 @@ class Sweep:
     recovery: bool = False
     most: int | None = MOST_POINTS
     runs: int | None = None
+    kinds: Sequence[str] = ("crash",)
+    """As the test has named them. A kind that it names itself must have a point; one of a group need not."""
     most_failures: int | None = MOST_FAILURES
     """It stops when so many points have failed."""
     failures: list[tuple[Play, Ending]] = field(default_factory=list)
@@ -140,18 +157,20 @@ class Sweep:
     _names: Sequence[str] = ()
     _runs: int = 0
     _states: int = 0
+    _faults: Counter[str] = field(default_factory=Counter)
+    """How often each kind was tried, other than power cuts."""
     _failed_points: int = 0
     _stopped: bool = False
 
     def run(self, play: Callable[[Play], Ending]) -> None:
         """`play` runs the test in a new world, to which it attaches its argument."""
         __tracebackhide__ = True
-        self.first = play(first := Play(self.hosts))
+        self.first = play(first := Play(self.hosts, kinds=kinds_in(self.kinds, KINDS)))
         if self.first != Ending():
             return
         self.gaps |= first.gaps
         self._names = list(dict.fromkeys(self.hosts or [point.host for point in first.found]))
-        self.problem = _without_points(first)
+        self.problem = _without_points(first) or self._kinds_without_points(first)
         if self.problem:
             return
         own, *recoveries = self._stages = [_Stage() for _ in range(1 + self.recovery)]
@@ -162,6 +181,15 @@ class Sweep:
             for stage in recoveries:
                 stage.add(passed, most)
                 self._take_turns(stage, self._bound() - self._runs, play)
+
+    def _kinds_without_points(self, first: Play) -> str:
+        found = {kind for point in first.found for kind in point.kinds or ["crash"]}
+        for kind in (kind for kind in first.kinds if kind not in found):
+            why = NO_POINT.get(kind, "no connection was made")
+            if kind == "cancel" or kind in self.kinds:
+                return f"The sweep has no point for {kind!r}: {why}."
+            self.gaps.add(f"{kind} ({why})")
+        return ""
 
     def _bound(self) -> int:
         least = RUNS if self.most is None else min(RUNS, RUNS_PER_POINT * self.most)
@@ -176,7 +204,7 @@ class Sweep:
             point = stage.waiting.popleft()
             before = point.before
             assert point.next is not None
-            this = Play(self.hosts, (*before.cuts, point.next), (*before.expected, before.found))
+            this = Play(self.hosts, (*before.cuts, point.next), (*before.expected, before.found), before.kinds)
             ending = play(this)
             if ending.stops:
                 self.problem = f"The sweep was stopped at {this}: {ending.error}"
@@ -185,7 +213,7 @@ class Sweep:
             if self.problem:
                 self._stopped = True
                 return []
-            if self.recovery and not before.cuts and ending == Ending() and not point.repeats:
+            if self.recovery and not before.cuts and ending == Ending() and not point.repeats and not this.fault:
                 passed.append(this)
             self._count(point, this, ending)
             if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
@@ -200,7 +228,10 @@ class Sweep:
             self.gaps.add("crashes in `host.run` after the test's last power cut (it does not catch `HostCrashed`)")
             point.next = None
             return
-        self._states += not point.repeats and not ending.skipped
+        if this.fault:
+            self._faults[this.cuts[-1].loss] += not ending.skipped
+        else:
+            self._states += not point.repeats and not ending.skipped
         self.gaps |= this.gaps
         point.tried.append(this.cuts[-1].loss)
         point.skipped |= ending.skipped
@@ -209,7 +240,7 @@ class Sweep:
             self.failures.append((this, ending._replace(error=ending.error.replace(f"{this.folder}/", ""))))
             self._failed_points += not point.failed_at
             point.failed_at = point.failed_at or len(point.tried)
-        if len(point.tried) == 1:
+        if len(point.tried) == 1 and not this.fault:
             point.states = self._other_cuts(point, this)
         point.next = next(point.states, None)
 
@@ -250,12 +281,17 @@ class Sweep:
         """What was tried and what was not, in one line."""
         if not self._stages:
             why = "fails" if self.first.error else "is skipped" if self.first.skipped else ""
-            return f"no point was tried{why and f': the test {why} before any crash of the sweep'}"
+            fault = "crash" if tuple(self.kinds) == ("crash",) else "fault"
+            return f"no point was tried{why and f': the test {why} before any {fault} of the sweep'}"
         names = (", ".join(self._names), "the recoveries, each up to its first send")
         points = ", and ".join(stage.text(of) for stage, of in zip(self._stages, names, strict=False))
         is_bound = self._runs == self._bound() and any(s.waiting or len(s.chosen) < s.found for s in self._stages)
-        states = f"{'all ' * self.is_whole}{'a sample of ' * is_bound}{_some(self._states, 'disk state')}"
-        parts = [f"{points}, {states}" + f", in {_some(self._runs, 'run')}" * (self._runs != self._states)]
+        faults = self._faults.total()
+        tried = [_some(self._states, "disk state")] if self._states or not faults else []
+        each = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
+        tried += [f"{_some(faults, 'fault')} ({each})"] if faults else []
+        states = f"{'all ' * self.is_whole}{'a sample of ' * is_bound}{' and '.join(tried)}"
+        parts = [f"{points}, {states}" + f", in {_some(self._runs, 'run')}" * (self._runs != self._states + faults)]
         parts += [f"for more, set `runs=` above {self._runs}"] if is_bound else []
         parts += [f"the test fails at {_some(self._failed_points, 'point')}"] if self.failures else []
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
@@ -271,14 +307,28 @@ def _some(count: int, thing: str) -> str:
 def _without_points(first: Play) -> str:
     """What is wrong if a host that was named has no point, or none has."""
     for name in first.hosts:
-        if name not in first.made:
+        if name not in first.made and (name != "test" or "crash" in first.kinds):
             return f"The test makes no host {name!r} with `world.host`. It makes: {', '.join(first.made) or 'none'}."
+    if tuple(first.kinds) != ("crash",):
+        return _without_traffic(first)
     busy = {point.host for point in first.found}
     idle = [name for name in first.hosts if name not in busy]
     if busy and not idle:
         return ""
     who = f"The host {idle[0]!r} has no" if idle else "No host has a"
     return f"{who} point: while the test runs, no program on it sends anything, or changes a file in its folder."
+
+
+def _without_traffic(first: Play) -> str:
+    """The same for other kinds of fault. A marked call counts on any host."""
+    if set(first.kinds) == {"cancel"}:
+        return ""
+    busy = first.active | {point.host for point in first.found if point.kinds != ("cancel",)}
+    idle = [name for name in first.hosts if name not in busy]
+    if busy and not idle:
+        return ""
+    who = f"The host {idle[0]!r} has no" if idle else "No host has a"
+    return f"{who} point for {', '.join(kind for kind in first.kinds if kind != 'cancel')} while the test runs."
 
 
 def _sample(points: list[tuple[Play, int]], most: int) -> list[tuple[Play, int]]:

@@ -1,0 +1,58 @@
+"""The calls that a test marks with `World.cancellable`, so that a sweep can cancel them at each step of their host."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import trio
+
+from shardkv.tools.simnet.base import hangs
+from shardkv.tools.simnet.base.current import playing, this_host
+from shardkv.tools.simnet.sweeps.play import Play
+
+
+class Cancellable:
+    """A block that a sweep may cancel. As with `trio.move_on_after`, the test then goes on after the block."""
+
+    def __init__(self, play: Play | None) -> None:
+        self.cancelled = False
+        """Whether the sweep has cancelled this call. The call may have ended normally all the same."""
+        self._play = play if play is not None and "cancel" in play.kinds else None
+        self._scope: trio.CancelScope | None = None
+
+    def __enter__(self) -> Cancellable:
+        if self._play is None:
+            return self
+        self._host = this_host()
+        self._host.after_a_step.append(self._offer)
+        if playing.loop is None:
+            self._task: Any = trio.lowlevel.current_task()
+            self._scope = trio.CancelScope().__enter__()
+            self._offer("before its first step")  # a deadline of Trio can have passed already
+        else:
+            self._task = asyncio.current_task()
+            self._earlier_requests = self._task.cancelling()
+        return self
+
+    def _offer(self, where: str = "") -> None:
+        """A step has ended, so the deadline of this call could pass now."""
+        assert self._play is not None
+        if self._play.struck:
+            return
+        where = where or hangs.awaiting(self._task.coro if self._scope else self._task.get_coro())
+        if self._play.offer(self._host.name, f" {where}", ("cancel",)):
+            self._play.tell(f"a marked call on {self._host.name} is cancelled {where}")
+            self.cancelled = True
+            (self._scope or self._task).cancel()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: Any) -> bool | None:
+        __tracebackhide__ = True
+        if self._play is None:
+            return False
+        self._host.after_a_step.remove(self._offer)
+        if self._scope is not None:
+            return self._scope.__exit__(kind, error, traceback)
+        # As in `asyncio.timeout`, the exception goes on if somebody else has cancelled the task, too.
+        is_ours = self.cancelled and self._task.uncancel() <= self._earlier_requests
+        return is_ours and isinstance(error, asyncio.CancelledError)
