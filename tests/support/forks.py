@@ -7,8 +7,12 @@ environment and exit code. The start is a real one unless all of this holds:
 * A new Python would begin as the preloaded one did: see `circumstances`.
 * The test is not marked `real_starts`, and pytest was not given `--real-starts`.
 
-Mark a test whose subject is the start, the command line or the process itself. A fork has modules that the program never
-imports, and so more memory. Its `cmdline` and `environ` in /proc are those of the preloaded process.
+Mark a test whose subject is the start, the command line or the process itself. A fork differs from a new process:
+
+* It has modules that the program never imports. So it needs more memory, and a missing import or a wrong order of imports may
+  go unnoticed. The runs of `tests.surface` really start each command once, and `pytest --real-starts` starts everything so.
+* All forks have the same hash seed. To compare runs with different ones, set PYTHONHASHSEED, which makes the start real.
+* Its `cmdline` and `environ` in /proc are those of the preloaded process.
 """
 
 from __future__ import annotations
@@ -33,14 +37,15 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = str(Path(sys.executable).with_name("shardkv"))
 COMMANDS = (SCRIPT, "shardkv", "shardkv.tools.cli.main")
 """The ways to run the command `shardkv`."""
+BUILDER = "tests.support.used_cluster"
 OF_TESTS = (
     *COMMANDS,
     *("shardkv.tools.serve", "shardkv.tools.chaos.clocked_peer", "tests.powercut.peer_load"),
-    "shardkv.tools.bench.generator",
+    *("shardkv.tools.bench.generator", "tests.powercut.child", "tests.support.short_log_peer", BUILDER),
 )
 """The programs that are forked for pytest. It starts its one fork server really, and so the peers of `LocalCluster.up`."""
 OF_COMMANDS = (*OF_TESTS, "shardkv.tools.cluster.fork_server")
-"""The programs that are forked for a forked command, if it is one of `STARTING_OTHERS`."""
+"""The programs that are forked for the forked `BUILDER`, and for a forked command of `STARTING_OTHERS`."""
 STARTING_OTHERS = {"up", "peer", "group", "restore", "recover", "upgrade", "inspect", "story", "demo", "chaos"}
 
 READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_", "OPENSSL_", "COVERAGE_")
@@ -191,7 +196,7 @@ class Forks:
             place = os.open(folder, os.O_PATH | os.O_DIRECTORY)
         except OSError:  # a real start deals with it in the right way
             return None
-        starts_others = program in COMMANDS and not STARTING_OTHERS.isdisjoint(words[:1])
+        starts_others = program == BUILDER or (program in COMMANDS and not STARTING_OTHERS.isdisjoint(words[:1]))
         path += python_path(environment)
         request = Request(program, words, path, environment, [*descriptors], given["start_new_session"], starts_others)
         try:

@@ -48,20 +48,6 @@ PORTS = range(61_000, 65_000)
 BUILD_LIMIT_S = 240
 VALUES_FILE = "values.json"
 
-SHORT_LOG_PEER = """
-import dataclasses, sys
-from shardkv.raftlog.limits import NodeLimits
-from shardkv.tools import serve
-
-def with_short_log(*args, read=serve.read_settings):
-    settings = read(*args)
-    size = 32 << 10 if settings.gid else 4 << 10
-    return dataclasses.replace(settings, node_limits=NodeLimits(log_bytes=size, keep_bytes=size // 4, behind_bytes=0))
-
-serve.read_settings = with_short_log
-sys.exit(serve.main())
-"""
-
 
 @dataclass(frozen=True)
 class UsedCluster:
@@ -99,7 +85,7 @@ def copy_of(original: Path, folder: Path) -> Iterator[UsedCluster]:
 class _ShortLogCluster(LocalCluster):
     def process(self, name: str) -> processes.PeerProcess:
         process = super().process(name)
-        process.program = ("-c", SHORT_LOG_PEER)
+        process.program = ("-m", "tests.support.short_log_peer")
         return process
 
 
