@@ -21,6 +21,12 @@ ANSWERED_S = 1.25
 limits how long a leader speaks for a follower that is gone."""
 
 
+def short_followers(node: Node) -> list[int]:
+    """The members that have last told this leader that they are short of space. Empty unless the node leads."""
+    role = node.core.state.role
+    return sorted(peer for peer, its in role.progress.items() if its.no_space) if isinstance(role, Leader) else []
+
+
 class FollowerWatch:
     """Watches the followers of a node while it leads."""
 

@@ -22,7 +22,7 @@ from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import STATE_STALL_S, store_fork, stored_fork
 from shardkv.peer.exports import ExportKeeper
-from shardkv.peer.followers import LOOK_S, FollowerWatch
+from shardkv.peer.followers import LOOK_S, FollowerWatch, short_followers
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.members import GroupMembers, decode_members
 from shardkv.peer.past import PastKeeper
@@ -405,6 +405,8 @@ class RaftReplica(Replica):
         }
         if self.settings.election_timeout_ms != ELECTION_MS:
             told["election_timeout_ms"] = self.settings.election_timeout_ms
+        if short := short_followers(node):
+            told["short_followers"] = short
         return told
 
     # --- its work ----------------------------------------------------------------------------------------------------

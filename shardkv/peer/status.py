@@ -168,6 +168,8 @@ class ReplicaStatus(TypedDict):
     """If it leads: what it knows of the other members, as `Follower`s."""
     election_timeout_ms: NotRequired[int]
     """Only if its settings have another one than the default."""
+    short_followers: NotRequired[list[int]]
+    """The followers that have told this leader that they are short of space, if there are any."""
 
 
 class HostStatus(TypedDict, total=False):

@@ -3,14 +3,17 @@ its effect on real and on simulated peers."""
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 import pytest
 import trio
 
 import shardkv
 from shardkv.testing import ClusterError, ProcessCluster, start_cluster
+from shardkv.tools.cluster import cut_file
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 2}
 A, B, C = PEERS = [f"server-1-{peer}" for peer in range(3)]
@@ -103,6 +106,44 @@ async def test_a_full_disk_refuses_puts_and_a_failing_one_ends_its_peer(shardkv_
         assert (await kv.get("key")).version == 1
 
 
+async def test_the_leader_knows_of_full_and_healed_followers_when_the_call_returns(shardkv_both):
+    async with shardkv_both(**ONE | {"replicas": 2}) as cluster, cluster.client(deadline_s=60) as kv:
+        await kv.put("key", b"")
+        (follower,) = {A, B} - {await cluster.leader(1)}
+        await cluster.disk_full(follower)
+        with pytest.raises(shardkv.KvError, match=r"(?i)space"):
+            await kv.put("key", b"")
+        await cluster.heal_disk(follower)
+        await kv.put("key", b"")
+
+
+def test_peers_are_added_at_once_and_after_a_call_that_has_failed(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE)
+        for limit_s in (0.001, 0.02):
+            with pytest.raises(ClusterError, match="may still happen"):
+                await cluster.add_peer(1, limit_s)
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(cluster.add_peer, 1)
+        assert list(cluster.addresses(1)) == PEERS
+
+    shardkv_sim(body)
+
+
+def test_the_last_delay_of_a_link_counts_and_faults_end_with_the_lock_of_their_test(tmp_path, monkeypatch):
+    for name in ("CUT_RULES", "OBSERVERS", "SEEMS_FULL"):
+        monkeypatch.setattr(cut_file, name, [])
+    file = cut_file.CutFile(tmp_path)
+    cuts = cut_file.Cuts(delays=[(A, B, 0.2), (A, B, 0.1), (B, A, inf), (B, A, 0.1)])
+    file.write(cuts, {A: cut_file.DiskFaults(is_full=True)}, {})
+    assert cut_file.obey_cuts(tmp_path, A, print)
+    (rule,), (seems_full,) = cut_file.CUT_RULES, cut_file.SEEMS_FULL
+    assert (rule(B, False), rule(B, True), seems_full()) == (0.1, inf, True)
+    os.close(file._lock)  # as when the test's process dies
+    assert (rule(B, False), rule(B, True), seems_full()) == (0, 0, False)
+
+
 async def test_a_group_loses_power_at_one_instant_and_keeps_its_votes(shardkv_both):
     async with shardkv_both(**ONE | {"replicas": 3}) as cluster, cluster.client(deadline_s=60) as kv:
         await kv.put("key", b"")
@@ -124,7 +165,7 @@ async def test_a_group_loses_power_at_one_instant_and_keeps_its_votes(shardkv_bo
 @pytest.mark.parametrize("gid", [0, 1])
 async def test_the_only_peer_of_a_group_is_exchanged(shardkv_both, gid):
     async with shardkv_both(**ONE) as cluster:
-        old = f"server-{gid}-0"
+        control, old = cluster.controller_client(), f"server-{gid}-0"
         async with cluster.client(deadline_s=60) as kv:
             await kv.put("key", b"")
         with pytest.raises(ClusterError, match=f"{old} was not removed"):
@@ -135,7 +176,7 @@ async def test_the_only_peer_of_a_group_is_exchanged(shardkv_both, gid):
         async with cluster.client(deadline_s=60) as kv:
             assert (await kv.get("key")).version == 1
         await cluster.settle()
-        assert (await cluster.controller_client().query()).num == 1
+        assert (await control.query(deadline_s=60)).num == 1
         assert (await cluster.disks()).verdict().result == "fine"
 
 

@@ -2,8 +2,8 @@
 
 A peer reads the file at each use. So a fault holds at once, also for peers that are paused, restart, or are added later.
 
-**The rule**: a peer obeys the file only if a test held its lock when the peer started. The file of a test that was killed,
-or in a copy of the directory, has no effect.
+**The rule**: a peer obeys the file only if a test held its lock when the peer started, and only while that lasts. The
+file of a test that was killed, or in a copy of the directory, has no effect.
 """
 
 from __future__ import annotations
@@ -38,11 +38,12 @@ class Cuts(NamedTuple):
 
     def delay_s(self, source: str, target: str) -> float:
         """How late a message arrives, or `inf` if it never does. A peer that is on no side reaches all that are not
-        isolated. Of several delays of one link, the longest counts."""
+        isolated. Of several delays of one link the last counts, unless one of them is a cut."""
         is_alone = source in self.isolated or target in self.isolated
         if source != target and (is_alone or sum(source in side or target in side for side in self.sides) == 2):
             return inf
-        return max((late_s for one, other, late_s in self.delays if (one, other) == (source, target)), default=0.0)
+        delays = [0.0, *(late_s for one, other, late_s in self.delays if (one, other) == (source, target))]
+        return inf if inf in delays else delays[-1]
 
     def separate(self, one: str, other: str) -> bool:
         """Whether the link between two peers is cut in at least one direction."""
@@ -95,13 +96,15 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
             return 0.0
         cuts, other = Cuts(*found["cuts"]), found["names"].get(address, address)
         cuts = cuts._replace(isolated=[*cuts.isolated, *silent])
-        return cuts.delay_s(other, me) if inbound else cuts.delay_s(me, other)
+        late_s = cuts.delay_s(other, me) if inbound else cuts.delay_s(me, other)
+        return late_s if late_s and is_locked(folder / LOCK) else 0.0
 
     def disk() -> DiskFaults:
         try:
-            return DiskFaults(*json.loads((folder / FILE).read_bytes())["disks"].get(me, ()))
+            faults = json.loads((folder / FILE).read_bytes())["disks"].get(me)
         except FileNotFoundError:
             return DiskFaults()
+        return DiskFaults(*faults) if faults and is_locked(folder / LOCK) else DiskFaults()
 
     def before_commit(point: Failpoint, by: object) -> None:
         if point.name.endswith(".commit") and any(faults := disk()):

@@ -50,6 +50,7 @@ class Cluster(ABC):
         self._disk_faults: dict[str, DiskFaults] = {}
         self._failing: dict[str, Callable[[], bool]] = {}
         """For each peer whose disk fails: whether one of its commits has met that fault."""
+        self._adding: dict[int, trio.Lock] = {}
         self._service = True
         """Whether group 0 are controllers."""
         self._has_ended = False
@@ -133,6 +134,8 @@ class Cluster(ABC):
                         break
             await self._stored(gids or self._gids(), late)
             return
+        if slowest_s := max((late_s for _, _, late_s in self._cuts.delays if late_s != inf), default=0):
+            late.append(f"links are still slow by up to {slowest_s:g} s, which can be too slow for a new connection")
         raise ClusterError(f"the cluster has not settled after {limit_s:g} s: {'; '.join(late)}")
 
     async def _stored(self, gids: Sequence[int], late: list[str], *, leaders_only: bool = False) -> dict[int, str]:
@@ -293,7 +296,7 @@ class Cluster(ABC):
 
     def slow_link(self, one: Side, other: Side, delay_s: float = 0.2) -> None:
         """Delay the messages between two sides by `delay_s` in each direction, until `heal`. A side is a name or several.
-        Of several delays of one link, the longest counts."""
+        A later call replaces the delay of the same link."""
         __tracebackhide__ = True
         ones, others = self._sides("a slow link needs two sides", (one, other))
         _need_delay(delay_s)
@@ -332,15 +335,15 @@ class Cluster(ABC):
             await self._break_disk(name, delay_s=delay_s)
 
     async def disk_full(self, name: str) -> None:
-        """Leave no free space on the disk of a peer, until `heal_disk`. Returns when the peer has noticed, if it runs. A
-        group refuses puts while its leader or a majority has no space, but it accepts deletes."""
+        """Leave no free space on the disk of a peer, until `heal_disk`. Returns when the peer and its leader have noticed.
+        A full leader hands over. While no majority has space, puts raise `Unavailable`, and deletes still work."""
         __tracebackhide__ = True
         with self._fault("disk_full", name):
             await self._break_disk(name, is_full=True)
 
     async def disk_error(self, name: str) -> None:
-        """Make each commit of a peer fail, until `heal_disk`. So the peer exits when it next writes. If it never does, the
-        fault has had no effect, which fails a test with `shardkv_both`."""
+        """Make each commit of a running peer fail, until `heal_disk`. So the peer exits when it next writes. If it never
+        does, the fault has had no effect, which fails a test with `shardkv_both`."""
         __tracebackhide__ = True
         with self._fault("disk_error", name, is_up=True):
             has_failed = self._watch_disk_error(name)
@@ -380,18 +383,21 @@ class Cluster(ABC):
         await self._set_disk(name, self._disk_faults.get(name, DiskFaults())._replace(**faults))
 
     async def _set_disk(self, name: str, faults: DiskFaults) -> None:
-        """Returns when the peer acts on a change of its free space. A real one looks once a second."""
+        """Returns when the peer and its leader act on a change of its free space. A real peer looks once a second."""
         __tracebackhide__ = True
         was_full = self._disk_faults.get(name, DiskFaults()).is_full
         self._put_disk_faults({one: its for one, its in {**self._disk_faults, name: faults}.items() if any(its)})
         await trio.lowlevel.checkpoint()
         with _limit(REACH_S):
             while faults.is_full != was_full and self._state(name) == "running":
-                if (its := (await self._progress([name])).get(name)) and its.no_space == faults.is_full:
+                found = await self._progress(self._running(self._gid_of(name)))
+                leader = followed_leader(found, self._reaches)
+                must_know = (name, leader) if leader and self._reaches(leader, name) else (name,)
+                if all(one in found and (name in found[one].no_space) == faults.is_full for one in must_know):
                     break
                 await trio.sleep(STATUS_S)
             return
-        raise ClusterError(f"{name} has not noticed the change of its free space after {REACH_S:g} s")
+        raise ClusterError(f"{name} or its leader has not noticed the change of its free space after {REACH_S:g} s")
 
     async def wipe(self, name: str) -> None:
         """Erase the disk of a peer that is down. It cannot start until `replace`."""
@@ -483,7 +489,8 @@ class Cluster(ABC):
         with self._fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
             place = len(self._faults.lines) - 1
             with self._changing_members(f"no peer was added to group {gid}", limit_s):
-                name = await self._add_peer(gid)
+                async with self._adding.setdefault(gid, trio.Lock()):  # a group gives out its numbers in turn
+                    name = await self._add_peer(gid)
         self._faults.lines[place] = f"add_peer {name}"
         return name
 
@@ -649,7 +656,7 @@ def _no_write(name: str) -> str:
 
 
 def _need_delay(delay_s: float) -> None:
-    if not isinstance(delay_s, int | float) or not 0 < delay_s < inf:
+    if isinstance(delay_s, bool) or not isinstance(delay_s, int | float) or not 0 < delay_s < inf:
         raise WrongCall(f"delay_s={delay_s!r}: it must be a number of seconds above 0")
 
 

@@ -155,7 +155,8 @@ class ProcessCluster(Cluster):
             found = await find_members(rpc, gid, self.addresses(gid).values())
         if found is None:
             raise ClusterError(f"no peer was added to group {gid}: none of its peers answers")
-        await add_peer(self._local, name := peer_name(gid, found.membership.next_id))
+        members = found.membership  # a learner is left from a call that has failed
+        await add_peer(self._local, name := peer_name(gid, min(dict(members.learners), default=members.next_id)))
         return name
 
     async def _remove_peer(self, name: str) -> None:
@@ -352,4 +353,6 @@ def _progress_in(status: PeerStatus) -> Progress:
     voters = tuple(peer_name(status["gid"], peer) for peer, votes, *_ in status.get("members", ()) if votes)
     indexes = status["commit"], status["flushed"][1], status["last"][1]
     recovering, voters = status["mode"] == "recovering", voters or (status["name"],)
-    return Progress(status["role"], status["term"], *indexes, recovering, voters, status["no_space"])
+    short = [status["peer"]] * status["no_space"] + status.get("short_followers", [])
+    no_space = tuple(peer_name(status["gid"], peer) for peer in short)
+    return Progress(status["role"], status["term"], *indexes, recovering, voters, no_space)

@@ -20,7 +20,8 @@ class Progress(NamedTuple):
     last: int
     recovering: bool = False
     voters: tuple[str, ...] = ()
-    no_space: bool = False
+    no_space: tuple[str, ...] = ()
+    """The names of the peers that it knows to be short of space: its own, and those of its followers."""
 
     def __str__(self) -> str:
         role = f"{'recovering ' * self.recovering}{self.role}"

@@ -126,7 +126,8 @@ class Peer:
     """The index of its snapshot: state/ has the effects of the entries up to there, and a start applies the later ones
     again. 0 if it has none of them, or no log. None if state/ cannot be read."""
     vote: str | None = None
-    """The name of the peer that it has voted for in `term`, which may be its own. None if it has not voted in that term."""
+    """The name of the peer that it has voted for in `term`, which may be its own. None if it has not voted in that term. A
+    peer with a new or repaired disk stores its own name when it has caught up, so that it cannot vote twice in that term."""
 
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
         """The entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or more also

@@ -12,8 +12,10 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from operator import attrgetter
 from random import Random
 from typing import Any
+from weakref import WeakSet
 
 import trio
 
@@ -157,6 +159,7 @@ class SimCluster(CrashableGroups):
         self._id = b""
         self._renewed = False
         self._hosts = count(1)
+        self._controller_clients: WeakSet[ControllerClient] = WeakSet()
         self.store: SimGroup | SimKvServer
         if store == "kvsrv":
             self.store = SimKvServer(world)
@@ -342,16 +345,23 @@ class SimCluster(CrashableGroups):
         only = None if peer is None else self._controller_address(peer)
         host = self._client_host()
         rpc, rng = self._world.net.rpc(host), self._world.rng("control", host.name)
-        return ControllerClient(rpc, self.store._addresses, rng) if only is None else client_of_one(rpc, only, rng)
+        if only is not None:
+            return client_of_one(rpc, only, rng)
+        self._controller_clients.add(client := ControllerClient(rpc, self.store._addresses, rng))
+        return client
 
     # --- members -------------------------------------------------------------------------------------------------
 
     async def _add_peer(self, gid: int) -> str:
         group = self._group(gid)
-        peer = 1 + max(group._incarnations)  # which also has the removed peers
-        group._incarnations[peer] = 1
-        group._add(peer, await self._change_members(group, Method.PEER_ADD, peer, 1))
-        self._members_changed(group)
+        newest = max((one.node.core.state for one in group.peers.values()), key=attrgetter("commit"), default=None)
+        learners = [] if newest is None else [one.id for one in newest.committed_membership.learners]
+        peer = min(learners, default=1 + max(group._incarnations))  # a learner is left from a call that has failed
+        if peer in group.names:
+            group.start(peer)
+        else:
+            group._add(peer, await self._change_members(group, Method.PEER_ADD, peer, 1))
+            self._members_changed(group)
         while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
             await trio.sleep(STATUS_S)
         if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves
@@ -389,6 +399,8 @@ class SimCluster(CrashableGroups):
         group._membership = Membership(members, level=group._membership.level)
         for one in self._raft_groups():
             one._controllers = self.store._addresses
+        for client in self._controller_clients:  # those of a real cluster read the addresses for each call
+            client._group.know(self.store._addresses, replace=False)
         if any(self._cuts):
             self._cut(self._cuts)
 

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 import trio
 
 from shardkv.config import ShardConfig
+from shardkv.peer.followers import short_followers
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import StoreError
@@ -78,7 +79,8 @@ class CrashableGroups(Cluster):
             its = group.peers[peer].node.status()
             voters = tuple(group.names.get(member.id, "") for member in its.membership.voters)
             indexes = its.commit, its.flushed.index, its.last.index
-            recovering, no_space = its.mode is Mode.RECOVERING, group.peers[peer].node.no_space
+            short = [peer] * group.peers[peer].node.no_space + short_followers(group.peers[peer].node)
+            recovering, no_space = its.mode is Mode.RECOVERING, tuple(group.names.get(one, "") for one in short)
             found[name] = Progress(its.role.name.lower(), its.term, *indexes, recovering, voters, no_space)
         return found
 
