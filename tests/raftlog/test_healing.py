@@ -277,7 +277,7 @@ def test_a_voter_of_two_that_may_have_been_alone_keeps_its_readable_entries(firs
         append_entries(txn, [bootstrap_entry(Membership(MEMBERS.voters[:2]))._replace(id=LogId(4, 10))])
     disk.log.corrupt("entries", index_key(damaged))
     if refuses:
-        with pytest.raises(CorruptLog, match="no other peer has these entries"):
+        with pytest.raises(CorruptLog, match="perhaps no other peer has these entries"):
             disk.recover(alone=alone)
     else:
         assert last(disk.recover(alone=alone)) == damaged - 1

@@ -387,6 +387,16 @@ def test_an_absent_voter_that_only_a_recovering_peer_or_the_controllers_know_may
     assert told.code == 1 and "can elect no leader" not in told.text
 
 
+@pytest.mark.parametrize("runs", [False, True])
+def test_an_absent_learner_may_know_of_its_promotion_and_lead(status, runs):
+    peers = leaderless([0, 1, 2], [1])
+    for peer in range(3):
+        peers.said[1, peer]["members"][2][1] = False
+    if not runs:
+        del peers.said[1, 2]
+    assert ("can elect no leader" in status(peers).text) == runs
+
+
 def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
     peers = Peers(THREE)
     peers.repairs = [["rebuild", 0, 1, [1], ""]]

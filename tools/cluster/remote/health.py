@@ -64,12 +64,12 @@ class GroupHealth:
 
     @property
     def blocking(self) -> list[str]:
-        """The names of the recovering voters, if all voters answer and the others are too few to elect the leader that would
-        heal them. While a voter is absent, it may be the only one that knows the present members or has all writes."""
-        voters = [row for row in running(self.members) if row["peer"] in self.voters]
-        names = [row["name"] for row in voters if row["mode"] == "recovering"]
-        is_stuck = self.leader is None and failures_survived(len(voters), len(voters) - len(names)) < 0
-        return names if is_stuck and len(voters) == len(self.voters) > 1 else []
+        """The names of the recovering voters, if all members answer and the other voters are too few to elect the leader
+        that would heal them. An absent member may be the only one that has all writes, or knows of its own promotion."""
+        answering = running(self.members)
+        names = [row["name"] for row in answering if row["peer"] in self.voters and row["mode"] == "recovering"]
+        is_stuck = self.leader is None and failures_survived(len(self.voters), len(self.voters) - len(names)) < 0
+        return names if is_stuck and len(answering) == len(self.members) and len(self.voters) > 1 else []
 
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
         """How many more voters may fail before the group has no working majority; below 0 if it has none. With `stopped`

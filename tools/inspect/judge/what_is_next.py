@@ -96,11 +96,13 @@ def _without_a_majority(members: Members, found: Sequence[Finding]) -> frozenset
 
 def _blocking(members: Members) -> Iterator[str]:
     """Yield the names of the recovering voters of each group whose other voters are no majority. A log that was cut may
-    name much older members, so a lone voter is not believed, and the logs of all known voters must be at hand."""
+    name much older members, so a lone voter is not believed, and the logs of all members must be at hand. Even a
+    learner may know of a promotion that the others lack."""
     for group in members.groups.values():
         logs = [log for log in group.logs if log.facts.mode == "recovering" and not group.learns(log.shape.peer)]
-        at_hand = {log.shape.peer for log in group.logs}
-        is_whole = group.size > 1 and all(voters <= at_hand for voters in group.electorates)
+        newest = max(group.logs, key=lambda log: log.shape.last, default=None)
+        learners = {peer for peer, _ in (newest and newest.facts.last_learners) or ()}
+        is_whole = group.size > 1 and learners.union(*group.electorates) <= {log.shape.peer for log in group.logs}
         if is_whole and group.leave_no_majority(logs):
             yield from (log.disk.owner.name for log in logs if log.disk.owner)
 
