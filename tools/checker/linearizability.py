@@ -18,7 +18,17 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from shardkv.tools.checker.history import FOREVER, NOT_TOLD, OPS, BadHistory, Op, OpWithDroppedValue, key_bytes, text_of
+from shardkv.tools.checker.history import (
+    FOREVER,
+    NOT_TOLD,
+    OPS,
+    RESULTS,
+    BadHistory,
+    Op,
+    OpWithDroppedValue,
+    key_bytes,
+    text_of,
+)
 from shardkv.tools.checker.search import (
     IMPOSSIBLE,
     STEPS_MAX,
@@ -56,6 +66,9 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     name than "get" or "delete" counts as a put, so it must have a value to write."""
     ops, model = list(history), model or VersionedModel()
     ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
+    for op in ops if type(model) is VersionedModel else ():
+        if op.result not in RESULTS and op.happened is not False:
+            raise BadHistory(f"the result is one of {', '.join(RESULTS)}, not {op.result!r} ({op})")
     verdict = judge(ops, model)
     if verdict.verdict != "ok":
         broken = HistoryBroken(verdict)
@@ -74,6 +87,12 @@ def _why_ignored(op: Op, model: Model) -> str:
     if type(model) is VersionedModel:
         if op.op not in OPS and op.value is None:
             return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
+        if op.op not in OPS and op.op.lower() in ("get", "read"):
+            return f"{op.op!r} counts as a put, so what it has read would not be checked: call it get"
+        if op.op == "get" and op.result == "no key" and (op.value or op.now):
+            return "a get that found no key has no value and no version"
+        if op.op == "get" and op.result == "ok" and op.version and op.version != op.now:
+            return "the version of a get would be ignored: give it to `end`, not to `begin`"
         repeats = op.op in OPS and op.answer in (op.value, op.now, (op.value, op.now))
         if is_answered and not (repeats or op.answer is True or op.answer in (NOT_TOLD, None, "OK", b"OK")):
             return f"the answer of {op.op!r} would be ignored: keys have only `value` and `version`; use another model"

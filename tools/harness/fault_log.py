@@ -40,6 +40,8 @@ class FaultLog:
         """What the test has done to its peers, in order."""
         self.events: list[tuple[int, str, str]] = []
         """What else belongs into the story of a failure: the wall time in ms, the peer or client, and the text."""
+        self.remarks: list[str] = []
+        """What the summary says about the test, whether it passes or fails."""
         self.checks: list[Callable[[], Iterable[str]]] = []
         """They describe faults that had no effect, each fault once."""
         self.missed: list[str] = []

@@ -31,7 +31,9 @@ def story_lines(folder: Path, own: Iterable[tuple[int, str, str]], ready_ms: int
         found += (
             event
             for event in events(traces, old_traces(readable_traces(scope.aside), traces))
-            if event.kind not in (*DETAILS, *ENDS) and (event.place() >= ready_ms or event.kind in SET_UP)
+            if event.kind not in (*DETAILS, *ENDS)
+            and (event.time_ms or event.kind != "members")  # without a time it would stand too early
+            and (event.place() >= ready_ms or event.kind in SET_UP)
         )
     except (Failure, OSError) as error:
         gaps = [f"the story lacks the events of the peers: {error}"]

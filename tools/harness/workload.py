@@ -24,7 +24,7 @@ from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.router import QUERY, QUERY_FIELDS, Routing, routing_of
 from shardkv.codes import Code
 from shardkv.config import shard_of
-from shardkv.errors import Maybe, NoKey, Refused, Unavailable
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable, leaves
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.replies import decode_reply
 from shardkv.tools.checker.history import FOREVER, History, Op
@@ -74,7 +74,7 @@ class CheckingClients:
         """The first two reads that show the configuration going back."""
         self._waits_for: set[int | None] = set()
         """The shards of the unfinished steps of `_on_all_keys`. None stands for the configuration."""
-        self._stopping = trio.Event()
+        self._stopping, self._stopped = trio.Event(), trio.Event()
 
     def _now(self) -> float:
         return trio.current_time() - self._began
@@ -138,6 +138,7 @@ class CheckingClients:
             task_status.started()
             while not await self._stops_within(PAUSE_S):
                 await self._read_configuration()
+        self._stopped.set()
 
     async def _stops_within(self, seconds: float) -> bool:
         with trio.move_on_after(seconds):
@@ -171,11 +172,29 @@ class CheckingClients:
         self._keys = [keys[shard] for shard in range(shards)]
         await self._on_all_keys(("client-1", "put"), ("client-2", "get"), ("reader", "get"))
 
+    async def _finish(self) -> None:
+        """Stop the clients. Then read each key for lost writes, and write and read it again for stale reads."""
+        self._stopping.set()
+        self._waits_for = {None, *range(len(self._keys))}  # if the time runs out now, none of them was checked
+        await self._stopped.wait()
+        await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
+
+    def _check_interrupted(self, error: BaseException) -> None:
+        """Check the answers so far, although `error` has ended the block. The test may catch it, or be cancelling a task."""
+        __tracebackhide__ = True
+        is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
+        if wrong := self._violations() + [f"{NOTHING} before it was cancelled"] * (is_cancelled and not self.succeeded):
+            raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
+        how = f"{type(leaves(error)[0]).__name__} ended the workload after {self.succeeded} operations"
+        self._cluster._faults.remarks.append(
+            f"{how}: their answers were right, but the keys were not read again at the end"
+        )
+
     def _unanswered(self, limit_s: float) -> str:
         """What the first or the last operations still wait for, in words. Empty if they are finished."""
         shards = [shard for shard in self._waits_for if shard is not None]
         parts = ["the controllers"] * (None in self._waits_for) + ([named("shard", shards)] if shards else [])
-        return f"{' and '.join(parts)} did not answer within {limit_s:g} s" if parts else ""
+        return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
     def _violations(self) -> list[str]:
         """What is wrong with the answers. The offending operations also go into the story of the test."""
@@ -213,8 +232,8 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[CheckingClients]:
     """See `Cluster.workload`."""
     __tracebackhide__ = True
-    if not limit_s > 0:
-        raise WrongCall(f"limit_s={limit_s!r}: it must be more than 0")
+    if type(limit_s) not in (int, float) or not limit_s > 0:
+        raise WrongCall(f"limit_s={limit_s!r}: it must be a number of seconds above 0")
     if cluster._has_ended or not cluster._service:
         raise WrongCall("a workload needs a running cluster with controllers and the key/value service")
     lines = cluster._faults.lines
@@ -225,27 +244,29 @@ async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[Che
         for name in CLIENTS:
             made = cluster.client(deadline_s=DEADLINE_S)  # that of `start_cluster` needs no `async with`
             clients[name] = made if isinstance(made, Client) else await stack.enter_async_context(made)
-        load = CheckingClients(cluster, clients)
-        with trio.move_on_after(limit_s):
-            await load._prepare(prefix)
-        if silent := load._unanswered(limit_s):
-            raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
+        load, error = CheckingClients(cluster, clients), None
         try:
             async with trio.open_nursery() as nursery:
+                with trio.move_on_after(limit_s):
+                    await load._prepare(prefix)
+                if silent := load._unanswered(limit_s):
+                    raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
                 await nursery.start(load._work, Random(SystemRandom().getrandbits(64)))  # a world seeds this too
                 yield load
                 lines.append("the workload ends, and checks all keys")
-                load._stopping.set()
-                nursery.cancel_scope.deadline = deadline = trio.current_time() + limit_s
+                with trio.move_on_after(limit_s):
+                    await load._finish()
+                nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:
-            error = group.exceptions[0] if len(group.exceptions) == 1 else group
-        else:
-            error = None
+            error = group.exceptions[0] if len(group.exceptions) == 1 else group  # as the test has raised it
+        except trio.Cancelled as cancelled:
+            error = cancelled
         if error is not None:
-            raise error  # as the test has raised it, without the nursery's group around it
-        with trio.move_on_at(deadline):
-            await load._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
-    wrong = load._violations() + [NOTHING] * (not load.succeeded)
+            load._check_interrupted(error)
+            raise error
+    wrong = load._violations() + [f"{NOTHING} in its block: give the cluster time to serve there"] * (
+        not load.succeeded
+    )
     if silent := load._unanswered(limit_s):
         wrong.append(f"the workload could not finish its checks: {silent}. End such faults inside its block")
     if wrong:

@@ -39,8 +39,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     """Put the remarks about a test's cluster into its report."""
     outcome = yield
     factory = None if (state := state_if_any(item)) is None else state.factory
-    if call.when == "call" and outcome.excinfo is None and factory is not None and factory._remarks:
-        setattr(outcome.get_result(), REMARKS, factory._remarks)
+    if call.when == "call" and outcome.excinfo is None and factory is not None and factory._faults.remarks:
+        setattr(outcome.get_result(), REMARKS, factory._faults.remarks)
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

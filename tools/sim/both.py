@@ -47,8 +47,6 @@ class ClusterFactory:
         self._ready_ms = 0
         """The wall time at which the test got its cluster."""
         self._simulated_ends: list[PeerEnd] = []
-        self._remarks: list[str] = []
-        """What the summary says about the test, whether it passes or fails."""
 
     def __call__(
         self,
@@ -107,7 +105,7 @@ class ClusterFactory:
             if end.traceback:
                 self._faults.missed.append(_died_of_a_bug(end))
             elif not (end.is_planned or {f"disk_error {end.peer}", f"damage {end.peer}"} & {*self._faults.lines}):
-                self._remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
+                self._faults.remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
 
     def _ends(self, cluster: Cluster) -> Iterator[PeerEnd]:
         if isinstance(cluster, ProcessCluster):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from itertools import pairwise
 
 import pytest
@@ -128,7 +129,7 @@ async def test_it(shardkv_both):
 def test_the_workload_catches_a_put_that_is_applied_twice(run):
     said = run(NO_SESSIONS, LOST_REPLY)
     assert "1 failed" in said and "the history is not linearizable" in said, said
-    in_order(said, "crash_at", "server-1-0: is down: it crashed at reply", "the test: start", "OFFENDING: put")
+    in_order(said, "workload begins", "server-1-0: is down: it crashed at reply", "the test: start", "OFFENDING: ")
 
 
 async def test_a_correct_cluster_passes_and_the_test_learns_how_much_was_done(shardkv_both):
@@ -149,7 +150,10 @@ async def test_a_correct_cluster_passes_and_the_test_learns_how_much_was_done(sh
 
 async def test_a_workload_that_checked_nothing_fails(world):
     cluster = await start_cluster(world, **ONE)
-    with pytest.raises(AssertionError, match=r"no operation .* succeeded\n.*shards 0 and 1 did not answer within 30 s"):
+    with pytest.raises(
+        AssertionError,
+        match=r"no operation .* succeeded in its block.*\n.*shards 0 and 1 did not serve the clients within 30 s",
+    ):
         async with cluster.workload():
             cluster.pause("server-1-0")
     with pytest.raises(ClusterError, match=r"no operation .* succeeded: it could not begin"):
@@ -160,6 +164,26 @@ async def test_a_workload_that_checked_nothing_fails(world):
         async with cluster.workload():
             await trio.sleep(1)
             await cluster.kill("server-0-0")
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+async def test_an_interrupted_workload_still_checks_its_answers(world, is_cancelled):
+    async def interrupted(lose):
+        with trio.CancelScope() as scope, suppress(KeyError):
+            async with cluster.workload() as load:
+                await cluster.client().put(load.history[0].key if lose else "other", b"foreign")
+                await trio.sleep(1)
+                if not is_cancelled:
+                    raise KeyError
+                scope.cancel()
+                await trio.sleep_forever()
+
+    cluster = await start_cluster(world, **ONE)
+    await interrupted(lose=False)
+    (remark,) = cluster._faults.remarks
+    assert "the keys were not read again" in remark
+    with pytest.raises(AssertionError, match="not linearizable"):
+        await interrupted(lose=True)
 
 
 def test_a_simulation_without_sockets_has_the_workload_too(shardkv_sim):
