@@ -95,7 +95,7 @@ NOT_RUN = {
 }
 
 SHORTER = {
-    "pytest test_5d.py": "pytest test_5d.py -k sim-3",
+    "pytest test_restart.py": "pytest test_restart.py -k '[sim'",
     "pytest test_leave.py": "pytest test_leave.py -k '[sim'",
     "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
