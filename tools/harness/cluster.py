@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
@@ -247,10 +248,12 @@ class Cluster(ABC):
         if (name, point) in self._awaited:
             raise WrongCall(f"another block of crash_at waits for {name} at {point}")
         self._awaited.add((name, point))
+        began_ms = int(time.time() * 1000)  # a real peer can crash before the trap is known to be set
         try:
             async with self._trap(name, point, occurrence) as trap:
                 lines, place = self._faults.lines, len(self._faults.lines)
                 lines.append(f"crash_at {name} {point}")
+                lines.times_ms[place] = began_ms
                 try:
                     yield
                     with trio.move_on_after(limit_s):
