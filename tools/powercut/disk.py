@@ -49,6 +49,15 @@ class New:
     node: int
     is_directory: bool
     target: str = ""
+    mode: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Chmod:
+    """A file or directory gets another mode. Only `check_crashes` records modes."""
+
+    node: int
+    mode: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +111,7 @@ class Talk:
     data: bytes
 
 
-Action = New | Write | Resize | Names | Sync | Mark | Talk
+Action = New | Chmod | Write | Resize | Names | Sync | Mark | Talk
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ from shardkv.tools.powercut.disk import (
     ROOT,
     SOCKET,
     Action,
+    Chmod,
     Contents,
     Mark,
     Names,
@@ -125,7 +126,7 @@ def calls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool,
         end = _END.match(arguments)
         if end is None:
             raise BadTrace(f"line {number + 1} of the trace has no result: {line[:80]!r}")
-        result = -1 if end[2] == "?" else int(end[2], 0)
+        result = -1 if end[2] == "?" else int(end[2], 8 if name == "umask" else 0)
         found[began] = Call(began, int(pid), name, end[1], result)
         told.append((False, began))
     for pid, (began, name, arguments) in waiting.items():
@@ -227,10 +228,11 @@ class _Process:
     folder: str
     files: dict[int, _Open] = field(default_factory=dict)
     private: set[int] = field(default_factory=set)
+    umask: int = 0
 
     def fork(self) -> _Process:
         """Another process, which has the same files open."""
-        return _Process(self.folder, dict(self.files), set(self.private))
+        return _Process(self.folder, dict(self.files), set(self.private), self.umask)
 
     def set(self, descriptor: int, opened: _Open | None, private: bool) -> None:
         """From now on the descriptor stands for this. None: for something that is not followed."""
@@ -259,7 +261,11 @@ def _appends(opened: _Open, call: Call) -> bool:
 def _subject(action: Action) -> int | None:
     """The node that an action makes, changes or syncs."""
     return (
-        action.file if isinstance(action, Write | Resize) else action.node if isinstance(action, New | Sync) else None
+        action.file
+        if isinstance(action, Write | Resize)
+        else action.node
+        if isinstance(action, New | Chmod | Sync)
+        else None
     )
 
 
@@ -395,7 +401,10 @@ class _Watcher:
             folder = "/"
         elif base.isdigit():
             folder = self._process.files.get(int(base), _Open()).path
-        follows = call.name.startswith(("open", "creat", "truncate", "chdir")) and "O_NOFOLLOW" not in call.arguments
+        follows = (
+            call.name.startswith(("open", "creat", "truncate", "chdir", "chmod", "fchmod"))
+            and "_NOFOLLOW" not in call.arguments
+        )
         follows |= "AT_SYMLINK_FOLLOW" in call.arguments
         return self._resolve(f"{folder}/{text}", follows) if folder else ""
 

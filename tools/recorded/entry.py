@@ -73,6 +73,8 @@ def check_crashes(
         raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
     if type(timeout_s) not in (int, float) or not timeout_s > 0:
         raise ValueError(f"check_crashes: timeout_s must be a number above 0, not {timeout_s!r}")
+    if recover and requires(recover, 0, ""):
+        raise TypeError("check_crashes: recover must take no arguments")
     kinds = _checked(kinds)
     if folder is None:
         for kind in (kind for kind in kinds if kind != "crash"):

@@ -27,7 +27,9 @@ class Entry(NamedTuple):
 
     content: bytes | str | None
     inode: int
-    status: os.stat_result | None = None
+    mode: int | None = None
+    times_ns: tuple[int, int] | None = None
+    """Of the last access and the last change."""
 
 
 Tree = dict[str, Entry]
@@ -60,7 +62,10 @@ def borrowed(folder: Path) -> Iterator[Tree]:
     if not folder.is_dir():
         raise ValueError(f"check_crashes: folder must be a directory that exists, like tmp_path, not {str(folder)!r}")
     _refuse_if_in_use(folder)
-    before, mode, undo = read_tree(folder), folder.stat().st_mode, ExitStack()
+    try:
+        before, mode, undo = read_tree(folder), folder.stat().st_mode, ExitStack()
+    except PermissionError as error:
+        raise refusal(f"{error.filename} cannot be read, and each state needs a copy of it") from None
     for name in (name for name, entry in before.items() if entry.content == SOCKET):
         raise refusal(f"{folder / name} is a socket, whose server a copy would lack. Start the server in `setup`")
     with _terminating_in_order():
@@ -88,7 +93,7 @@ def _put_back(folder: Path, aside: Path, before: Tree, mode: int) -> None:
         aside.mkdir(parents=True)
         aside.chmod(mode)
     if missing := {name: entry for name, entry in before.items() if not os.path.lexists(aside / name)}:
-        _write_entries(aside, missing, before)
+        _write_entries(aside, missing)
     _remove(folder)
     aside.rename(folder)
     with suppress(OSError):  # the program has put something there; the next call names it
@@ -177,12 +182,24 @@ def read_tree(folder: Path) -> Tree:
             content = path.read_bytes()
         else:
             raise refusal(f"{path} is not a file, a directory or a symbolic link")
-        tree[str(path.relative_to(folder))] = Entry(content, status.st_ino, status)
+        times_ns = status.st_atime_ns, status.st_mtime_ns
+        tree[str(path.relative_to(folder))] = Entry(content, status.st_ino, stat.S_IMODE(status.st_mode), times_ns)
     return tree
 
 
+def read_times(folder: Path) -> dict[str, tuple[int, int]]:
+    """Return the times of each file, without opening it: closing a file would release the process's locks on it."""
+    found = {}
+    for place, _, names in os.walk(folder):
+        for path in (Path(place, name) for name in names):
+            with suppress(OSError):
+                status = path.lstat()
+                found[str(path.relative_to(folder))] = status.st_atime_ns, status.st_mtime_ns
+    return found
+
+
 def write_tree(folder: Path, tree: Tree, *real: Tree) -> None:
-    """Replace the folder. A path has its mode from the `real` trees, and also its time if the content is the same."""
+    """Replace the folder. A missing mode comes from the `real` trees, and so do the times of a file with equal content."""
     _remove(folder)
     folder.mkdir(0o700, parents=True)
     _write_entries(folder, tree, *real)
@@ -190,7 +207,7 @@ def write_tree(folder: Path, tree: Tree, *real: Tree) -> None:
 
 def _write_entries(folder: Path, tree: Tree, *real: Tree) -> None:
     first: dict[int, Path] = {}
-    for name, (content, inode, _) in tree.items():
+    for name, (content, inode, *_) in tree.items():
         path = folder / name
         if content is None:
             path.mkdir()
@@ -200,14 +217,15 @@ def _write_entries(folder: Path, tree: Tree, *real: Tree) -> None:
             path.write_bytes(content)
         else:
             path.hardlink_to(first[inode])
-    for name, (content, _, _) in reversed(tree.items()):
-        alike = [one[name] for one in real if name in one and type(one[name].content) is type(content)]
-        alike = [one for one in alike if one.status]
+    for name, entry in reversed(tree.items()):
+        if isinstance(content := entry.content, str):
+            continue
+        alike = [one[name] for one in (*real, tree) if name in one and type(one[name].content) is type(content)]
         same = [one for one in alike if one.content == content]
-        if alike and not isinstance(content, str) and (status := (same or alike)[-1].status):
-            os.chmod(f"{folder}/{name}", status.st_mode)
-            if same and content is not None:
-                os.utime(f"{folder}/{name}", ns=(status.st_atime_ns, status.st_mtime_ns))
+        if modes := [one.mode for one in (*alike, *same) if one.mode is not None]:
+            os.chmod(f"{folder}/{name}", modes[-1])
+        if content is not None and (times := [one.times_ns for one in same if one.times_ns]):
+            os.utime(f"{folder}/{name}", ns=(times[-1][0], times[-1][1]))
 
 
 def _remove(path: Path) -> None:

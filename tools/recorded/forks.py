@@ -23,15 +23,9 @@ from typing import Any, BinaryIO
 
 from shardkv.tools.powercut.recording import strace_command
 from shardkv.tools.recorded.folder import is_in, restore_signals
-from shardkv.tools.recorded.functions import (
-    OUR_FILES,
-    Failure,
-    fail_on_subtests,
-    forget_event_loops,
-    noted_errors,
-    refusal,
-)
+from shardkv.tools.recorded.functions import OUR_FILES, Failure, forget_event_loops, noted_errors, refusal
 from shardkv.tools.recorded.injector import Injector
+from shardkv.tools.simnet.one_call import raising_subtests
 
 MOST_CALLS = 100_000
 MOST_WRITTEN_BYTES = 32 << 20
@@ -134,9 +128,9 @@ class Forks:
             sys.dont_write_bytecode = True
             sys.addaudithook(self._as_a_file_system)
             forget_event_loops()
-            fail_on_subtests()
             os.chdir(self.folder)
-            outcome = [function(), Failure.of(noted_errors[0]) if noted_errors else None]
+            with raising_subtests(noted_errors):
+                outcome = [function(), Failure.of(noted_errors[0]) if noted_errors else None]
         except BaseException as error:  # noqa: BLE001  # tidy: the test raises it
             if result.closed and isinstance(error, SystemExit):
                 os._exit(error.code if isinstance(error.code, int) else error.code is not None)

@@ -8,9 +8,8 @@ import os
 import signal
 import sys
 import traceback
-import unittest
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import sniffio
@@ -100,26 +99,6 @@ def forget_event_loops() -> None:
     sniffio.current_async_library_cvar.set(None)
     sys.set_asyncgen_hooks(None, None)
     signal.set_wakeup_fd(-1)
-
-
-def fail_on_subtests() -> None:
-    """Make subtests raise their failures. They would report them to the fork's copy of the test run, where nobody looks."""
-
-    @contextmanager
-    def subtest(*_: object, **__: object) -> Iterator[None]:
-        __tracebackhide__ = True
-        try:
-            yield
-        except BaseException as error:  # tidy: `pytest.fail` and `pytest.skip` raise no `Exception`
-            if isinstance(error, unittest.SkipTest) or type(error).__name__ in ("Skipped", "XFailed"):
-                return
-            noted_errors.extend([error] * (is_failure(error) and not isinstance(error, SystemExit)))
-            raise
-
-    places = [("unittest", "TestCase", "subTest"), ("pytest", "Subtests", "test")]
-    for module, owner, method in (*places, ("pytest_subtests.plugin", "SubTests", "test")):
-        if found := getattr(sys.modules.get(module), owner, None):
-            setattr(found, method, subtest)
 
 
 class Failure(NamedTuple):

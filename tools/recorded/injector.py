@@ -194,7 +194,8 @@ class Injector:
             try:
                 result = _write_a_part(request, call.size_bytes // 2)
             except OSError as error:
-                self.gaps.update([NO_SHORT_WRITES] * (error.errno in (errno.EPERM, errno.ENOSYS)))
+                is_forbidden = error.errno in (errno.EPERM, errno.ENOSYS)
+                self.gaps.add(NO_SHORT_WRITES if is_forbidden else f"a short write, which failed: {error.strerror}")
                 return None
             self._fails_next = call.path if fault.fails == "once" else ""
         self.struck, self._flags[_STRUCK] = call, True
@@ -235,7 +236,9 @@ def _write_a_part(request: Request, size_bytes: int) -> int:
     offset = ctypes.c_long(request.arguments[3]).value if request.name.startswith("p") else -1
     descriptor = request.duplicate()
     try:
-        return os.pwritev(descriptor, [data], offset, request.arguments[5] if request.name == "pwritev2" else 0)
+        if request.name == "pwritev2" and request.arguments[5]:  # some builds of Python have no pwritev2
+            return os.pwritev(descriptor, [data], offset, request.arguments[5])
+        return os.write(descriptor, data) if offset == -1 else os.pwrite(descriptor, data, offset)
     finally:
         os.close(descriptor)
 

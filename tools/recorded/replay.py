@@ -20,7 +20,7 @@ from shardkv.tools.simnet.disk.call_log import CallLog
 from shardkv.tools.simnet.disk.model import PAGE_BYTES, SWEPT_VERSIONS, Change, Directory, File, Link, Names, Node
 from shardkv.tools.simnet.disk.states import DiskState, DiskStates, Unsynced
 
-CHANGES = (tape.Write, tape.Resize, tape.Names)
+CHANGES = (tape.Write, tape.Resize, tape.Names, tape.Chmod)
 
 
 class Owed(NamedTuple):
@@ -68,6 +68,7 @@ class Replay:
         self._when: dict[tuple[int, tape.Moment], int] = {}
         self._name_calls: dict[int, int] = {}
         self._since_sync: dict[File, list[tape.Step]] = {}
+        self._modes: dict[Node, int | None] = {}
         self._remarks: list[str] = []
         self._half: list[tuple[int, str, int | None]] = []
 
@@ -81,15 +82,20 @@ class Replay:
     def _take(self, step: tape.Step) -> None:
         begins, action = step.moment is tape.BEGIN, step.action
         self._when.setdefault((step.call, step.moment), len(self._when))
-        if self._is_ready and begins and not isinstance(action, tape.Sync):
+        if self._is_ready and begins and not isinstance(action, tape.Sync | tape.Chmod):
             self.has_changed |= _changes(step)
             self._gaps.update([ONE_SIDED] if self._names.unsynced_targets else [])
         match action:
-            case tape.New(node, True) if begins:
+            case tape.New(node, True, _, mode) if begins:
                 self._nodes[node] = Directory()
-            case tape.New(node, _, target) if begins:
+                self._modes[self._nodes[node]] = mode
+            case tape.New(node, _, target, mode) if begins:
                 self._paths[node] = "a file without a name"
                 self._nodes[node] = Link(target) if target else File(most_versions=SWEPT_VERSIONS)
+                self._modes[self._nodes[node]] = mode
+            case tape.Chmod(node, mode) if begins:
+                self._say(step, f"chmod {self._paths[node]} ({mode:o})")
+                self._modes[self._nodes[node]] = mode
             case tape.Write() | tape.Resize() if begins or _ends_states(step):
                 self._change(step, action)
             case tape.Names() if begins:
@@ -203,7 +209,7 @@ class Replay:
                 size_bytes, pages = files.get(node, (node.size_bytes, {}))
                 pages, count = node.pages | pages, -(-size_bytes // PAGE_BYTES)
                 content = b"".join(pages.get(at, b"").ljust(PAGE_BYTES, b"\0") for at in range(count))[:size_bytes]
-            tree[path] = Entry(content, id(node))
+            tree[path] = Entry(content, id(node), self._modes[node])
         return tree
 
     def explain(self, state: DiskState | None) -> tuple[int, list[str]]:
@@ -240,10 +246,10 @@ class KillReplay(Replay):
         """What this state leaves."""
         tree = super().tree()
         if state and (write := self._next_write()):
-            for path, (old, inode, _) in tree.items():
+            for path, (old, inode, mode, _) in tree.items():
                 if inode == id(self._nodes[write.file]) and isinstance(old, bytes):
                     head = old[: write.offset].ljust(write.offset, b"\0")
-                    tree[path] = Entry(head + write.data[:state] + old[write.offset + state :], inode)
+                    tree[path] = Entry(head + write.data[:state] + old[write.offset + state :], inode, mode)
         return tree
 
     def explain(self, state: Any) -> tuple[int, list[str]]:

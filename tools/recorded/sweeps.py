@@ -167,7 +167,7 @@ class FaultSweep(Sweep):
                 self._is_sample = True
                 break
             runs -= 1
-            struck, state, failure = self._try(run, fault, names_lines=False)
+            struck, state, failure = self._try(run, fault, names_lines=self.kind != "interrupt")
             assert struck.injector is not None
             self._gaps |= struck.gaps
             self._has_threads |= struck.has_threads
@@ -214,10 +214,10 @@ class FaultSweep(Sweep):
         return struck, state, struck.hang or self.trial.check_state(state)
 
     def _with_lines(self, run: Run, fault: Fault, found: Found, earlier: list[str], line: str) -> Found:
-        """Repeat the first failure of a cause, to name its source lines. The hook for that does not run in the search,
-        because it would raise KeyboardInterrupt at places where Python itself never does."""
+        """Repeat the first failure of a cause, to name its source lines. The hook for that does not run in a search of
+        interrupts, because it would raise KeyboardInterrupt at places where Python itself never does."""
         __tracebackhide__ = True
-        if found.failure.cause in (HANGS, *self.failures):
+        if self.kind != "interrupt" or found.failure.cause in (HANGS, *self.failures):
             return found
         struck, state, failure = self._try(run, fault, names_lines=True)
         if not failure or failure.cause != found.failure.cause:
@@ -249,8 +249,8 @@ def _explain(run: Run, line: str) -> list[str]:
 def _key(tree: Tree, owed: Owed) -> bytes:
     """Equal for states that a check cannot tell apart."""
     digest, first = blake2b(repr(owed).encode(), digest_size=16), dict[int, str]()
-    for name, (content, inode, _) in tree.items():
+    for name, (content, inode, mode, _) in tree.items():
         data = content if isinstance(content, bytes) else b""
-        digest.update(repr((name, first.setdefault(inode, name), len(data) or content)).encode())
+        digest.update(repr((name, first.setdefault(inode, name), len(data) or content, mode)).encode())
         digest.update(data)
     return digest.digest()

@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from shardkv.tools.powercut.disk import BEGIN, Mark
 from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace
-from shardkv.tools.recorded.folder import Tree, read_tree, write_tree
+from shardkv.tools.recorded.folder import Tree, read_times, read_tree, write_tree
 from shardkv.tools.recorded.forks import DIES, HANGS, Forks
 from shardkv.tools.recorded.functions import Failure, Function, Misuse, call, has_busy_threads, refusal, requires
 from shardkv.tools.recorded.injector import Injector
@@ -54,6 +54,8 @@ class Run:
     injector: Injector | None
     changed: list[int] = field(default_factory=list)
     """Which of the check's variables it has changed."""
+    times: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """Those of the files after `setup`."""
     gaps: set[str] = field(default_factory=set)
     ending: str = ""
     """How it has ended after a fault, unless it has returned."""
@@ -97,7 +99,7 @@ class Trial:
     def __post_init__(self) -> None:
         self.warnings: dict[str, None] = {}
         self.real = [self.before]
-        """The folder before and after the action. Files take their modes and times from these."""
+        """The folder before `setup`, after it, and after the action. Files take their times from these."""
         self._memory, self._random = Memory(self.check), random.getstate()
         self._arguments = 2 if requires(self.check, 1, "acknowledged") else int(takes_returned(self.check))
         self._written, self._opened, self._exits = set[str](), set[str](), set[str]()
@@ -106,13 +108,15 @@ class Trial:
     # --- in the forks ----------------------------------------------------------------------------------------------------
 
     def _program(self, who: str, injector: Injector | None, names_lines: bool, probe: _Probe) -> list[object]:
-        """Returns which of the check's variables it has changed, what it raised after a fault, and what was not tried."""
+        """Returns which of the check's variables it has changed, what it raised after a fault, what was not tried, and the
+        times of the files after `setup`."""
         self._memory.clear_caches()
-        function, changed = partial(call, self.runner, self.recover or self.action), []
+        function, changed, times = partial(call, self.runner, self.recover or self.action), [], {}
         if who == ACTION:
             random.setstate(self._random)  # a fork seeds it anew
             if self.setup:
                 call(self.runner, self.setup)
+                times = {} if injector and injector.fault else read_times(self.forks.folder)
             changed = self._memory.changed(self._memory.first)
             arguments = [partial(_acknowledge, probe.mark)] * requires(self.action, 0, "acknowledge")
             function = partial(call, self.runner, self.action, *arguments)
@@ -129,7 +133,7 @@ class Trial:
                 probe.mark(RETURNED)
             changed += self._memory.changed(self._memory.first)
             gaps += ["what threads do after the action returns (join them in it)"] * has_busy_threads()
-        return [changed, raised, gaps]
+        return [changed, raised, gaps, times]
 
     def _check(self, owed: Owed, values: list[object]) -> list[int | str]:
         """Returns the positions of the variables that it has changed, and a remark if it has ended with `sys.exit(0)`."""
@@ -154,6 +158,10 @@ class Trial:
         run = self._record(ACTION, State(self.before, Owed(), []), lists_calls)
         if not run.end.has_changed:
             raise refusal(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
+        if run.times:
+            ready = next(at for at, step in enumerate(run.watcher.steps) if step.action == Mark(READY))
+            tree = Replay(run.watcher, Owed(), set()).to(ready).tree()
+            self.real.append({name: one._replace(times_ns=run.times.get(name)) for name, one in tree.items()})
         self.real.append(read_tree(self.forks.folder))
         if bool(run.values) != (self._arguments == 2):
             what = "the check does not take the values" if run.values else "the action acknowledged nothing"
@@ -183,6 +191,9 @@ class Trial:
                 f"{name!r} is not as the recording says. It was changed by a process that the action did not start, by "
                 "an unknown call, or by two writes at the same moment"
             )
+        if any(one.mode not in (None, trees[0].get(name, one).mode) for name, one in trees[1].items()):
+            run.watcher.forget_modes()
+            run.end = Replay(run.watcher, start.owed, set()).to(len(run.watcher.steps))
         return run
 
     def rerun(self, run: Run, injector: Injector, *, names_lines: bool) -> Run:
@@ -192,12 +203,15 @@ class Trial:
 
     def _run(self, who: str, start: State, injector: Injector | None, *, names_lines: bool) -> Run:
         __tracebackhide__ = True
-        write_tree(self.forks.folder, start.tree, *self.real, start.tree)
+        write_tree(self.forks.folder, start.tree, *self.real)
         result, watcher = self._traced(
             partial(self._program, who, injector, names_lines), start.tree, Watcher, who, injector
         )
         is_struck = bool(injector and injector.struck)
         if isinstance(result, Failure) and not (is_struck and result.cause in (DIES, HANGS)):
+            if result.cause == DIES:
+                advice = "It must return, raise or call sys.exit: after os._exit nobody can tell whether it succeeded"
+                result = result._replace(title=f"check_crashes: {who} did not return: {result.title}. {advice}")
             error = result.error()
             again = " This kind runs it many times, so it must be repeatable." * bool(injector and injector.fault)
             error.add_note(f"check_crashes: {who} fails, although it was not crashed.{again}")
@@ -206,7 +220,7 @@ class Trial:
         values = [*start.values, *(literal_eval(text[1:]) for text in marks if text[0] == ACKNOWLEDGED)]
         run = Run(who, start, Replay(watcher, start.owed, set()).to(len(watcher.steps)), values, injector)
         if not isinstance(result, Failure):
-            run.changed, raised, gaps = result
+            run.changed, raised, gaps, run.times = result
             run.ending, run.gaps = raised and f"raise {raised}", {*gaps, *(injector.gaps if injector else ())}
         elif result.cause == HANGS:
             run.hang = result._replace(title=f"{'the action' if who == ACTION else who} hangs: {result.title}")
@@ -256,7 +270,7 @@ class Trial:
     def check_state(self, state: State) -> Failure | None:
         """Run the recovery and the check on a state, in a new fork."""
         __tracebackhide__ = True
-        write_tree(self.forks.folder, state.tree, *self.real, state.tree)
+        write_tree(self.forks.folder, state.tree, *self.real)
         self._checks += 1
         check = partial(self._check, state.owed, state.values)
         if self._has_looked or self._checks > WATCHED_CHECKS:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.tools.powercut.disk import Action, Mark, Moment, Resize, Step, Write
+from shardkv.tools.powercut.disk import Action, Chmod, Mark, Moment, New, Resize, Step, Write
 from shardkv.tools.powercut.program import FILES_BYTES_MAX
 from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace, Call, _Open, _Process, _Watcher, calls
 from shardkv.tools.recorded.folder import Tree, descriptors
@@ -41,13 +42,29 @@ def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
             position += len(line)
 
 
+def _umask() -> int:
+    """That of the test. `os.umask` would change it for a moment, also for other threads."""
+    with open("/proc/self/status", "rb", 0) as file:
+        return int(file.read(4096).partition(b"\nUmask:")[2].split()[0], 8)
+
+
+def _mode(call: Call) -> int:
+    """The last argument that strace prints in octal. The trial compares the result with the real file."""
+    found = re.findall(r"\b0[0-7]{2,}\b", call.arguments.rpartition('"')[2])
+    return int(found[-1], 8) & 0o7777 if found else 0o666
+
+
+def _with_mode(actions: list[Action], mode: int | None) -> list[Action]:
+    return [replace(one, mode=mode) if isinstance(one, New) and not one.target else one for one in actions]
+
+
 class Watcher(_Watcher):
     """The fork writes its marks to the descriptor `marks`."""
 
-    also: tuple[str, ...] = ("sendto", "sendmsg")
+    also: tuple[str, ...] = ("sendto", "sendmsg", "umask", "chmod", "fchmod", "fchmodat", "fchmodat2")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
-        super().__init__(str(folder), None, _Process(str(folder), {marks: _Open(marks=True)}))
+        super().__init__(str(folder), None, _Process(str(folder), {marks: _Open(marks=True)}, umask=_umask()))
         self.lines: dict[int, str] = {}
         """By call."""
         self.positions: dict[int, int] = {}
@@ -63,12 +80,12 @@ class Watcher(_Watcher):
 
     def _existing(self, before: Tree) -> list[Action]:
         actions, nodes = list[Action](), dict[int, int]()
-        for name, (content, inode, _) in before.items():
+        for name, (content, inode, mode, _) in before.items():
             path = f"{self._root}/{name}"
             if inode in nodes:
                 actions += self._name(path, nodes[inode])
                 continue
-            actions += self._make(path, content is None, content if isinstance(content, str) else "")
+            actions += _with_mode(self._make(path, content is None, content if isinstance(content, str) else ""), mode)
             if isinstance(content, bytes):
                 nodes[inode] = self._nodes
                 actions += self._written(_Open(self._nodes), 0, content)
@@ -137,6 +154,27 @@ class Watcher(_Watcher):
         self._created.add(path := self._path(replace(call, arguments=call.arguments.partition(", ")[2])))
         return self._make(path, False, os.fsdecode(call.strings()[0]))
 
+    def _on_umask(self, call: Call) -> None:
+        self._process.umask = _mode(call)
+
+    def _on_open(self, call: Call) -> list[Action]:
+        actions = super()._on_open(call)
+        is_new = any(isinstance(one, New) for one in actions)
+        return _with_mode(actions, _mode(call) & ~self._process.umask) if is_new else actions
+
+    def _on_mkdir(self, call: Call) -> list[Action]:
+        return _with_mode(super()._on_mkdir(call), _mode(call) & ~self._process.umask)
+
+    def _on_chmod(self, call: Call) -> list[Action]:
+        path = f"/proc/self/fd/{call.descriptor()}" if call.name == "fchmod" else self._path(call)
+        node = self._paths.get(path) or self._reopened(path).node
+        return [Chmod(node, _mode(call))] if node and node not in self.targets else []
+
+    def forget_modes(self) -> None:
+        """Give up on modes, because something that the trace lacks has set one."""
+        steps = (step for step in self.steps if not isinstance(step.action, Chmod))
+        self.steps = [replace(step, action=_with_mode([step.action], None)[0]) for step in steps]
+
     def _on_unlink(self, call: Call) -> list[Action]:
         path = self._path(call)
         if not (self._is_inside(path) or path in self._created or path in self.outside):
@@ -172,6 +210,9 @@ class Watcher(_Watcher):
 
     _on_symlinkat = _on_symlink
     _on_unlinkat = _on_unlink
+    _on_mkdirat = _on_mkdir
+    _on_openat = _on_openat2 = _on_creat = _on_open
+    _on_fchmod = _on_fchmodat = _on_fchmodat2 = _on_chmod
     _on_writev = _on_sendto = _on_sendmsg = _on_write
 
 

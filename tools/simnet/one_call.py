@@ -7,9 +7,10 @@ import os
 import shutil
 import sys
 import traceback
+import unittest
 import warnings
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -231,7 +232,8 @@ class _Test:
             self.first_looks = looks
         self._clear_caches()
         try:
-            with nullcontext() if before is None else looks.noting_loaders(before, Snapshot(self.check)):
+            noting = nullcontext() if before is None else looks.noting_loaders(before, Snapshot(self.check))
+            with raising_subtests([]), noting:
                 result = await host.run(_call, self.check, *arguments)
             if result is False:
                 raise AssertionError("the check returned False")
@@ -320,6 +322,31 @@ def is_failure(error: BaseException) -> bool:
     if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`
         return not is_timeout(error)
     return isinstance(error, Exception | SystemExit) and not type(error).__module__.startswith("hypothesis.")
+
+
+@contextmanager
+def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
+    """Make subtests raise their failures, and add them to `failures`. They would report them past `check_crashes`, and in a
+    fork to a copy of the test run, where nobody looks."""
+
+    @contextmanager
+    def subtest(*_: object, **__: object) -> Iterator[None]:
+        __tracebackhide__ = True
+        try:
+            yield
+        except BaseException as error:  # tidy: `pytest.fail` and `pytest.skip` raise no `Exception`
+            if isinstance(error, unittest.SkipTest) or type(error).__name__ in ("Skipped", "XFailed"):
+                return
+            failures.extend([error] * (is_failure(error) and not isinstance(error, SystemExit)))
+            raise
+
+    places = [("unittest", "TestCase", "subTest"), ("pytest", "Subtests", "test")]
+    with ExitStack() as undo:
+        for module, owner, method in (*places, ("pytest_subtests.plugin", "SubTests", "test")):
+            if found := getattr(sys.modules.get(module), owner, None):
+                undo.callback(setattr, found, method, getattr(found, method))
+                setattr(found, method, subtest)
+        yield
 
 
 def keep_only(folder: str, cause: str) -> None:

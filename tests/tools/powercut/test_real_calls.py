@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -68,14 +69,14 @@ def test_the_recorded_files_are_the_real_ones(root, name):
 @pytest.mark.parametrize("name", ["named scratch file", "scratch file", "socket", "removed socket"])
 def test_check_crashes_accepts_them_too(root, name):
     def action():
-        exec(IMPORTS + PROGRAMS[name], {})
+        subprocess.run([sys.executable, "-IS", "-c", IMPORTS + PROGRAMS[name]], check=True)
 
     assert "disk states" in check_crashes(action, check=lambda: any(Path().iterdir()), folder=root, kinds="kill")
 
 
 def test_a_socket_that_a_kill_leaves_behind_is_in_the_state(root):
     def action():
-        exec(IMPORTS + PROGRAMS["removed socket"], {})
+        subprocess.run([sys.executable, "-IS", "-c", IMPORTS + PROGRAMS["removed socket"]], check=True)
 
     with pytest.raises(AssertionError, match=r"(?s)after a kill.*create s"):
         check_crashes(action, check=lambda: not Path("s").is_socket(), folder=root, kinds="kill")

@@ -28,6 +28,7 @@ def test_a_strace_that_may_not_attach_is_quoted(folder, tmp_path, monkeypatch):
         ({"action": lambda acknowledge: None}, "need folder="),
         ({"check": lambda returned, acknowledged: None}, "need folder="),
         ({"recover": 1}, "recover must be a function"),
+        ({"recover": lambda state: None}, "recover must take no arguments"),
         ({"timeout_s": 0}, "above 0"),
         ({"folder": ""}, "must be a path"),
         ({"folder": True}, "must be a path"),

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import unittest
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,10 @@ pytestmark = pytest.mark.system
 overwrite, read = Path("f").write_text, Path("f").read_text
 
 
-def test_a_failed_subtest_fails_the_check_and_a_skipped_one_does_not(sweep, subtests):
+@pytest.mark.parametrize("has_folder", [True, False])
+def test_a_failed_subtest_fails_the_check_and_a_skipped_one_does_not(sweep, subtests, has_folder):
+    sweep = sweep if has_folder else partial(sweep, folder=None)
+
     class Case(unittest.TestCase):
         def runTest(self):
             with pytest.raises(AssertionError, match="after a power cut"):
@@ -130,3 +134,65 @@ def test_without_a_folder_a_failure_says_how_to_try_a_kill(folder, renames, word
     setup, action, check = usual(rename if renames else overwrite)
     with pytest.raises(AssertionError, match=rf'{words}.*kinds="kill"'):
         check_crashes(action, setup=setup, check=check)
+
+
+@pytest.mark.parametrize("kind", ["crash", "kill"])
+def test_each_state_has_the_modes_of_its_moment(sweep, kind):
+    def with_mode():
+        os.close(os.open("new", os.O_WRONLY | os.O_CREAT, 0o600))
+
+    def with_umask():
+        os.umask(0o077)
+        Path("new").touch()
+
+    def too_late():
+        os.umask(0o022)
+        Path("new").touch()
+        Path("new").chmod(0o600)
+
+    def check():
+        return all(path.stat().st_mode & 0o777 == 0o600 for path in Path().iterdir())
+
+    for create in (with_mode, with_umask):
+        assert "all " in sweep(None, lambda create=create: (create(), os.replace("new", "f")), check, kinds=kind)
+    with pytest.raises(AssertionError, match="the check fails after"):
+        sweep(None, too_late, check, kinds=kind)
+
+
+def test_a_mode_that_the_recording_lacks_comes_from_the_real_file(sweep, monkeypatch):
+    monkeypatch.setattr(Watcher, "_on_fchmod", lambda *_: None)
+
+    def action():
+        os.fchmod(os.open("f", os.O_WRONLY | os.O_CREAT, 0o400), 0o600)
+
+    assert "all " in sweep(
+        None, action, lambda returned: not returned or Path("f").stat().st_mode & 0o777 == 0o600, kinds="kill"
+    )
+
+
+def test_a_file_keeps_the_time_that_setup_gave_it(sweep):
+    def save(text):
+        Path("new").write_text(text)
+        os.utime("new", (len(text), len(text)))
+        os.replace("new", "f")
+
+    assert "all " in sweep(*usual(save)[:2], lambda: Path("f").stat().st_mtime == len(read()), kinds="kill")
+
+
+def test_an_action_that_ends_its_process_gets_advice(sweep):
+    with pytest.raises(RuntimeError, match=r"the action did not return.*os\._exit"):
+        sweep(None, lambda: os._exit(0), read)
+
+
+def test_lines_are_named_while_a_debugger_or_coverage_traces(sweep):
+    def save(text):
+        Path("other").touch()
+        overwrite(text)
+
+    old = sys.gettrace()
+    sys.settrace(old or (lambda *_: None))
+    try:
+        with pytest.raises(AssertionError, match=rf"truncate f .*:{save.__code__.co_firstlineno + 2} \(save\)"):
+            sweep(*usual(save), kinds="kill")
+    finally:
+        sys.settrace(old)
