@@ -18,7 +18,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from shardkv.store.directory import DATA_FILE, OWNER_FILE, has_sharers
+from shardkv.store.directory import DATA_FILE, OWNER_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import RESERVE_BYTES, disk_free
@@ -34,10 +34,9 @@ _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 def release_reserve(path: Path) -> None:
     """Give the reserve of the database in this directory back to the disk, unless a process has the database open for
     writing. The next writer allocates it again."""
-    with suppress(OSError), (path / OWNER_FILE).open("rb") as owner:
-        fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)  # a new owner waits for this lock, so the file cannot grow
-        if not has_sharers(path):
-            os.truncate(path / DATA_FILE, (path / DATA_FILE).stat().st_size)  # which frees the blocks after its end
+    with suppress(OSError), (path / OWNER_FILE).open("r+b") as owner:
+        fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)  # it keeps out owners and sharers, so the file cannot grow
+        os.truncate(path / DATA_FILE, (path / DATA_FILE).stat().st_size)  # which frees the blocks after its end
 
 
 class Reserve:

@@ -3,14 +3,16 @@
 import errno
 import os
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 import trio
 
 from shardkv.store import reserve as module
+from shardkv.store.directory import end_ownership, share_ownership
+from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.reserve import Reserve
+from shardkv.store.reserve import Reserve, release_reserve
 from shardkv.store.space import RESERVE_BYTES
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import ThreadWriter
@@ -36,6 +38,32 @@ def test_the_reserve_takes_disk_space_and_leaves_the_length_of_the_file(tmp_path
             stat = (tmp_path / "db" / "data.mdb").stat()
             assert stat.st_size == engine.used_bytes()
             assert RESERVE_BYTES - 3 * MIB < stat.st_blocks * 512 - stat.st_size <= RESERVE_BYTES + MIB
+
+
+def test_the_reserve_is_given_back_only_while_nobody_can_write(tmp_path, monkeypatch):
+    def has_reserve_after_release():
+        release_reserve(path)
+        return (path / "data.mdb").stat().st_blocks * 512 > RESERVE_BYTES // 2
+
+    def truncate_while_a_writer_arrives(*args, truncate=os.truncate):
+        with suppress(CannotOpen):
+            end_ownership(share_ownership(path)[0])
+            pytest.fail("a writer could have extended the file, and would now lose those pages")
+        truncate(*args)
+
+    path = tmp_path / "db"
+    with opened(tmp_path) as engine:
+        with engine.write() as txn:
+            txn.put("rows", b"key", b"value")
+            assert Reserve(engine).lacks(txn) == 0
+        assert has_reserve_after_release()
+    sharer, _ = share_ownership(path)
+    assert has_reserve_after_release()
+    end_ownership(sharer)
+    data = (path / "data.mdb").read_bytes()
+    monkeypatch.setattr(os, "truncate", truncate_while_a_writer_arrives)
+    assert not has_reserve_after_release()
+    assert (path / "data.mdb").read_bytes() == data
 
 
 @pytest.mark.parametrize(
