@@ -129,7 +129,8 @@ async def test_it(shardkv_both):
 def test_the_workload_catches_a_put_that_is_applied_twice(run):
     said = run(NO_SESSIONS, LOST_REPLY)
     assert "1 failed" in said and "the history is not linearizable" in said, said
-    in_order(said, "workload begins", "server-1-0: is down: it crashed at reply", "the test: start", "OFFENDING: ")
+    crash = "the test: crash_at", "server-1-0: is down: it crashed at reply", "the test: start"
+    in_order(said, "workload begins", *crash, "OFFENDING: ")
 
 
 async def test_a_correct_cluster_passes_and_the_test_learns_how_much_was_done(shardkv_both):
