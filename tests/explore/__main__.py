@@ -1,7 +1,8 @@
 """Search all sequences of steps of a small group of real Raft cores, within bounds.
 
-Exits with 0 if the bounds are exhausted without a finding, with 1 after a finding, and with 3 if a limit on time or memory
-stops the search first. docs/internals/raft-search.md explains the steps and the checks.
+Exits with 0 if the bounds are exhausted without a finding, with 1 after a finding, with 2 if the search cannot do what was
+asked, and with 3 if a limit on time or memory stops it first.
+docs/internals/raft-search.md explains the steps and the checks.
 """
 
 # ruff: noqa: T201
@@ -15,10 +16,13 @@ import sys
 import time
 
 from tests.explore.bugs import BUGS
+from tests.explore.frozen import NotModelled
 from tests.mutants.planting import Mutant, plant
 
 BUDGETS = ("elections", "changes", "writes", "faults", "snapshots", "reads", "handovers")
-KINDS = ("add", "admit", "remove", "replace", "upgrade", "cut", "late", "restart", "slow", "damage")
+CHANGES = ("add", "admit", "remove", "replace", "upgrade")
+FAULTS = ("cut", "late", "restart", "slow", "damage")
+KINDS = (*CHANGES, *FAULTS)
 PROGRESS_S = 10
 
 
@@ -66,6 +70,13 @@ def parsed(arguments):
     args = parser.parse_args(arguments)
     if any(peer >= args.voters for peer in args.older):
         parser.error(f"--older takes the numbers of voters, from 0 to {args.voters - 1}")
+    for name, kinds in ("changes", CHANGES), ("faults", (*FAULTS, "switch")):
+        if args.only is not KINDS and bool(getattr(args, name)) != any(kind in kinds for kind in args.only):
+            parser.error(f"--only must name a kind of {name} if --{name} is above 0, and none otherwise")
+    if args.demand and args.safety_only:
+        parser.error("--demand is about availability, which --safety-only does not check")
+    if not __debug__:
+        parser.error("the checks are assertions: run Python without -O and PYTHONOPTIMIZE")
     return args
 
 
@@ -100,6 +111,14 @@ def memory_mb():
 def main(arguments):
     args = parsed(arguments)
     plant(Mutant("all", "those that were named", tuple(edit for name in args.mutant for edit in BUGS[name].edits)))
+    try:
+        return run(args)
+    except NotModelled as error:
+        print(f"NOT searched: {error}", flush=True)
+        return 2
+
+
+def run(args):
     from tests.explore.checks import Violation
     from tests.explore.search import described
 
@@ -132,9 +151,17 @@ def main(arguments):
         elif time.process_time() > told + PROGRESS_S:
             told = time.process_time()
             print(f"  {figures()}, {len(search.waiting):,} states wait", file=sys.stderr, flush=True)
+    unused = [
+        f"--{name}" for name in BUDGETS if getattr(args, name) and not any(getattr(one, name) for one in search.costs)
+    ]
+    if not (found or end) and (unused or len(search.seen) == 1):
+        print(f"NOT searched: these bounds allow no step{' for ' * bool(unused)}{', '.join(unused)}", flush=True)
+        return 2
     print(f"{end or 'exhausted'}: {figures()}", flush=True)
     return 1 if found else 3 if end else 0
 
 
 if __name__ == "__main__":
-    os._exit(main(sys.argv[1:]))  # freeing all states one by one would take seconds
+    code = main(sys.argv[1:])
+    sys.stdout.flush()
+    os._exit(code)  # freeing all states one by one would take seconds

@@ -33,6 +33,7 @@ LARGE = (
     "-e 1 -s 1 -f 1 --only damage --learner new --depth 5",
     "-c 1 -s 1 -f 1 --only replace remove restart damage",
     "-c 1 -r 1 -o 1 -f 1 --only remove late",
+    "-e 1 -r 1 -f 1",
     "-e 1 -c 1 --voters 5 --depth 4",
 )
 

@@ -40,8 +40,23 @@ OWN = (
         "the requests of a replaced disk are taken although its program still campaigns",
         (Edit("shardkv.raftlog.incarnations", YIELDS, "elif request:"),),
     ),
+    Mutant(
+        "read-is-dropped",
+        "a leader forgets a read",
+        (Edit("shardkv.raftlog.leadership", "    leader.queued.append(token)", "    pass"),),
+    ),
+    Mutant(
+        "read-is-refused",
+        "a leader refuses every read",
+        (Edit("shardkv.raftlog.leadership", "if state.needs_snapshot or leader.waiting_reads()", "if True or 0"),),
+    ),
+    Mutant(
+        "learner-is-never-promoted",
+        "a learner that has caught up stays a learner",
+        (Edit("shardkv.raftlog.member_rules", "if ready and leadership", "if False and leadership"),),
+    ),
 )
-"""Bugs that the simulation's seeds do not find, so that they are not in tests/mutants."""
+"""Bugs that are planted only for the search. tests/mutants has those that the simulation's seeds must find."""
 
 BUGS = MUTANTS | {mutant.name: mutant for mutant in OWN}
 
@@ -65,6 +80,9 @@ IN_CI = {
 """The name of a bug, the bounds, and how the finding begins."""
 
 LONG = {
+    "read-is-dropped": ("-w 1", f"{CORE_CHECK} (AssertionError: a read gets no answer"),
+    "read-is-refused": ("-w 1", f"{CORE_CHECK} (AssertionError: a leader with a majority refuses a read"),
+    "learner-is-never-promoted": ("--learner new", "a learner is never promoted"),
     "older-program-is-trusted-to-yield": (f"{REPLACING} --depth 7 --older 1", TWO_LEADERS),
     "lost-append-waits": ("-w 1", NOT_SERVING),
     "vote-before-its-save": ("-e 2 -f 1 --only slow --safety-only", TWO_LEADERS),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from itertools import combinations
 
@@ -35,10 +36,9 @@ class Past:
     def _check(self, peer):
         committed, leaders, base = self.committed, self.leaders, peer.base.index
         if peer.failure:
-            refuses = peer.failure.startswith(REFUSES)
-            raise Violation(
-                "a peer that others could fill does not start" if refuses else "a check of the core fails", peer
-            )
+            if peer.failure.startswith(REFUSES):
+                raise Violation("a peer that others could fill does not start", peer)
+            raise Violation(f"a check of the core fails ({re.sub('[0-9]+', 'N', peer.failure):.100})", peer)
         if base and (base > len(committed) or committed[base - 1].id != peer.base):
             raise Violation("a snapshot has an entry that was not committed", peer)
         its = (committed[:base] + peer.entries)[: peer.commit]
@@ -116,7 +116,7 @@ def _verdict(past, running, limits):
 
 
 def _check_serving(past, peers, writes=True):
-    """Raise `Violation` unless one of these peers leads and has filled the others, also after one more write."""
+    """Raise `Violation` unless one of these peers leads and has filled the others, also after one more write and read."""
     for one in sorted(peers, key=lambda one: not one.leads):
         past = past.after(one)
     leader = max((one for one in peers if one.leads), key=lambda one: one.term, default=None)
@@ -128,8 +128,11 @@ def _check_serving(past, peers, writes=True):
         is_member = one.incarnation == leader.members.incarnation_of(one.me)
         if is_member and (one.last, one.commit, one.votes) != (leader.last, leader.commit, True):
             raise Violation("a member never catches up", *peers)
+        if is_member and not leader.members.is_voter(one.me):
+            raise Violation("a learner is never promoted", *peers)
     if writes:
-        _check_serving(past, _fair_run(tuple(one.after("write") if one is leader else one for one in peers)), False)
+        asked = leader.after("write").after("read", len(past.committed), True)
+        _check_serving(past, _fair_run(tuple(asked if one is leader else one for one in peers)), False)
 
 
 def _fair_run(peers):

@@ -15,19 +15,21 @@ class NotModelled(Exception):
 
 
 TIMES = {
-    "CoreState": "now leader_heard quiet_until election_deadline",
+    "Node": "config",
+    "CoreState": "config now leader_heard quiet_until election_deadline",
     "Durability": "in_flight_since",
     "Follower": "idle_until asked_until",
     "Candidate": "ask_due",
-    "Leader": "since next_heartbeat busy_at idle_until ask_due transfer_until",
-    "LeaderLoss": "turn_at gives_way_until",
-    "Progress": "heard moved took_s lease_from",
+    "Leader": "since next_heartbeat busy_at idle_until ask_due transfer_until context_sent",
+    "LeaderLoss": "turn_at gives_way_until reports",
+    "Progress": "heard moved took_s lease_from goal probe_sent inflight",
     "ReadRound": "begun",
 }
 """The fields that hold a time. The clock of the search stands still, so no timer expires unless an input in `peer.py` lets
 it. Add a new field here after you have given it such an input, or have listed it as not modelled on the search's page."""
 
-_PLAIN = {int, float, bool, str, bytes, type(None), type}
+_NO_FLOAT = frozenset({int, bool, str, bytes, type(None), type})
+_PLAIN = {float, *_NO_FLOAT}
 _known = {}
 
 
@@ -40,8 +42,23 @@ class Frozen:
         self.kind, self.names, self.values = kind, names, values
         self.nested = tuple(at for at, value in enumerate(values) if type(value) is Frozen)
         for name, value in zip(names, values, strict=False):
-            if type(value) is float and kind is not dict and name not in TIMES.get(kind.__name__, "").split():
+            if kind is not dict and type(value) not in _NO_FLOAT and name not in _times(kind) and _has_float(value):
                 raise NotModelled(f"{kind.__name__}.{name} may be a timer that never expires: see TIMES in {__name__}")
+
+
+@cache
+def _times(kind):
+    return frozenset(TIMES.get(kind.__name__, "").split())
+
+
+def _has_float(value):
+    """Whether this is a float, or a container or an immutable value with one. Mutable objects check their own fields."""
+    if type(value) is Frozen:
+        return value.kind in _EMPTY and any(map(_has_float, value.values))
+    if isinstance(value, (tuple, frozenset)):
+        return any(map(_has_float, value))
+    fields = getattr(type(value), "__dataclass_fields__", ())
+    return type(value) is float or any(_has_float(getattr(value, name)) for name in fields)
 
 
 _EMPTY = {kind: Frozen(kind, (), ()) for kind in (list, deque, set, dict)}
@@ -62,6 +79,8 @@ def _slots(kind):
 def freeze(thing):
     """Return an immutable copy of an object and of all that it refers to. No mutable part may be in it twice."""
     kind, names = type(thing), ()
+    if kind is deque and thing.maxlen is not None:
+        raise NotModelled("the search cannot copy a deque with a maxlen")
     if kind in _EMPTY and not thing:
         return _EMPTY[kind]
     if kind is list or kind is deque or kind is set:

@@ -59,6 +59,7 @@ class Node:
         self.disk, initial = self.disk.started(self.alone, damaged)
         assert damaged or not initial.repaired, f"an undamaged disk needs a repair: {initial.repaired}"
         self.is_slow = False  # no write to log/ ends
+        self.reads = 0  # how many the core has not answered
         self.installing = None  # the sender and the chunk of a snapshot whose last step waits for log/
         self.awaited = None  # the position, peer and incarnation of a disk that an operator waits to make
         self.core = RaftCore(self.me, self.config, initial, Shortest, NOW)
@@ -115,10 +116,12 @@ class Node:
     def write(self):
         return isinstance(self.core.propose_many([Proposal(b"\0")], NOW)[0], LogId)
 
-    def read(self, committed):
-        """The token is the index that the answer must show. A read that is made early shows the state of this moment."""
+    def read(self, committed, is_owed=False):
+        """The token has the index that the answer must show, and whether a refusal is wrong. A read that is made early
+        shows the state of this moment."""
+        self.reads += 1
         is_stale = self.core.may_read_early() and self._state.applied < committed
-        self.core.read(1 << 30 if is_stale else committed, NOW)
+        self.core.read((1 << 30 if is_stale else committed, is_owed), NOW)
 
     def hand_over(self, to):
         return self.core.transfer(to, NOW)
@@ -182,9 +185,9 @@ class Node:
 
     def rest(self):
         """No message is under way any more, so counters and times can begin again. Otherwise no two states would be equal.
-        Only this method and the end of `run` leave anything out of a state."""
+        Only this method and the end of `run` leave anything out of a state, and the search's page lists what."""
         state, saves, role = self._state, self._state.durability, self._state.role
-        state.terms_without_leader = state.snapshots_installed = state.keep_from = 0
+        state.terms_without_leader = state.keep_from = 0
         state.voters, state.loss.gives_way_until = {}, LONG_AGO
         saves.promises = list(dict.fromkeys(saves.promises))  # a repeated request is answered once
         if saves.in_flight is None:
@@ -248,6 +251,8 @@ class Node:
                 self.disk = self.disk.after("log", storage.write_save, save._replace(ticket=0), ())
                 core.saved(save.ticket, NOW)
             else:
+                waiting = state.role.waiting_reads() if isinstance(state.role, Leader) else 0
+                assert self.reads == waiting, "a read gets no answer, or two"
                 return sent
         raise AssertionError("the core's effects never end")
 
@@ -255,7 +260,10 @@ class Node:
         core, state = self.core, self._state
         if effects.committed:
             core.applied(effects.committed[-1].index)
-        assert not any(read.ready and state.applied < read.token for read in effects.reads), "a read is stale"
+        for (committed, is_owed), ready in effects.reads:
+            assert state.applied >= committed or not ready, "a read is stale"
+            assert ready or not is_owed, "a leader with a majority refuses a read"
+            self.reads -= 1
         for sender, _, chunk in effects.snapshots:
             if isinstance(chunk, SnapshotChunk) and not self.installing:
                 self._install(sender, chunk)
@@ -314,7 +322,7 @@ class Peer:
         self.leads, self.campaigns = isinstance(role, Leader), isinstance(role, Candidate)
         self.votes, self.went_back = state.mode is Mode.VOTER, state.times_gone_back > 0
         self.hands_over = self.leads and role.transfer_to is not None
-        self.has_reads = self.leads and role.waiting_reads() > 0
+        self.has_reads = node.reads > 0
 
     def do(self, *given):
         """Return the `Outcome` of an input, which is the name of a method of `Node` and its arguments. Returns None if the

@@ -67,6 +67,7 @@ class Search:
 
     def __init__(self, first, budget, kinds, limits, depth_max):
         self.kinds, self.limits, self.depth_max, self.depth = kinds, limits, depth_max, 0
+        self.costs = set()
         self.seen = {first: (budget,)}
         self.waiting = deque([(first, budget, 0, None, None)])
         """Each visit has a state, the budget that is left, the depth, and the visit and the step that have led to it."""
@@ -83,6 +84,7 @@ class Search:
                 if not state.past.excuses(violation.peers[0]):
                     yield violation, [*_steps_to(visit), step]
                 continue
+            self.costs.add(step.cost)
             rest = _spend(left, step.cost)
             if budgets := _with_budget(self.seen.get(after, ()), rest):
                 self.seen[after] = budgets

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from collections import deque
 
 import pytest
 
@@ -43,7 +44,12 @@ def test_a_new_field_tells_states_apart_also_after_a_rest(part):
 
 
 @pytest.mark.parametrize(
-    ("value", "text"), [(0.5, r"CoreState\.novel may be a timer"), (io.BytesIO(), "cannot copy a BytesIO")]
+    ("value", "text"),
+    [
+        *((timer, r"CoreState\.novel may be a timer") for timer in (0.5, {1: 0.5}, (1, 0.5), [(1, 0.5)])),
+        (io.BytesIO(), "cannot copy a BytesIO"),
+        (deque(maxlen=1), "maxlen"),
+    ],
 )
 def test_a_new_timer_or_a_foreign_object_is_refused(value, text):
     node = leader()

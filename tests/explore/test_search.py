@@ -68,6 +68,26 @@ def test_a_search_that_is_stopped_does_not_pass(limit):
     assert code == 3 and output.startswith(f"NOT exhausted, stopped by {limit}: "), output
 
 
+@pytest.mark.parametrize(
+    "within",
+    [
+        "",
+        "-w 1 -c 1 --only upgrade",
+        "-c 1 -f 1 --only replace",
+        "-w 1 --only damage",
+        "-w 1 --demand damaged --safety-only",
+    ],
+)
+def test_bounds_that_search_less_than_they_say_do_not_pass(within):
+    code, output = search(within)
+    assert code == 2 and "exhausted" not in output, output
+
+
+def test_a_search_without_assertions_does_not_pass(monkeypatch):
+    monkeypatch.setenv("PYTHONOPTIMIZE", "1")
+    assert search("-w 1") == (2, "")
+
+
 def test_the_page_lists_exactly_the_bounds_that_are_searched():
     page = (CHECKOUT / "docs/internals/raft-search.md").read_text(encoding="utf-8")
     assert re.findall(r"^\| `(-[^`]*)` \| [\d,]+ \|", page, re.MULTILINE) == [*bounds.SMALL, *bounds.LARGE]
