@@ -93,6 +93,22 @@ async def test_tcp_gives_up_on_a_silent_connection(world, full_buffers) -> None:
     assert 900 < world.now() < 1000
 
 
+async def test_a_server_gets_no_reset_from_a_client_that_gives_up_connecting(world) -> None:
+    """Linux accepts a connection only after the handshake, and from then on a close is no reset."""
+
+    async def serve():
+        (listener,) = await trio.open_tcp_listeners(7)
+        return await (await listener.accept()).receive_some()
+
+    async def give_up(address):
+        with trio.move_on_after(1.5):
+            await trio.open_tcp_stream(address, 7)
+
+    world.net.conditions = LinkConditions(latency_s=(1, 1))
+    world.host("client", give_up, (server := world.host("server")).addresses[0])
+    assert await server.run(serve) == b""
+
+
 SEEN = dict(zip(OF_CONNECTIONS, ("ECONNRESET", "silent", "full", "EHOSTUNREACH", "no name"), strict=True))
 
 

@@ -338,7 +338,7 @@ class End(Waitable):
             return
         self.closed = True
         self.wake_for_close()
-        if not self.connected or self._buffer or self.options.reset_on_close:
+        if self.peer is None or self._buffer or self.options.reset_on_close:
             self.abort()
         elif not self.dead:
             if not self.read_ended:
