@@ -34,5 +34,6 @@ def kinds_in(kinds: Iterable[str], known: Collection[str]) -> tuple[str, ...]:
         found += groups[kind] if kind in groups and set(groups[kind]) <= set(known) else [name_in(kind, known)]
     if unknown := [kind for kind in found if kind not in known]:
         names = (name_in(name, [same[0] for same in SAME]) for name in known)
-        raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(names)}")
+        usable = ", ".join(name for name, group in groups.items() if set(group) <= set(known))
+        raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(names)}, and the groups {usable}")
     return tuple(found)

@@ -130,6 +130,10 @@ def _without_asyncio_mark(item: Any) -> Iterator[None]:
 
 
 def _remarks(item: pytest.Function) -> Iterator[str]:
+    if (world := state_of(item).world) is not None and not world.net._has_broken:
+        kinds = {fault.kind for fault in world.faults}
+        if idle := sorted(kinds & {"reset", "silent-links", "clogged-links"}):
+            yield f"the random faults {', '.join(idle)} have met no connection"
     if _backend_in(item.funcargs or {}) == "asyncio":
         yield f"`anyio_backend` says asyncio, but {ON_TRIO}"
     for name, found in item._fixtureinfo.name2fixturedefs.items():

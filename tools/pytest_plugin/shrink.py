@@ -76,15 +76,15 @@ def _shrunk(
     until = time.monotonic() + SECONDS
     limit_s = world.limit_s if world._ended_s is None else min(world.limit_s, 2 * world._ended_s + 60)
 
+    tried: dict[Plan, list[pytest.TestReport]] = {}
+
     def play(plan: Plan) -> bool:
-        nonlocal reports
-        if time.monotonic() > until:
+        if plan not in tried and time.monotonic() > until:
             return False
-        state.plan = plan, limit_s
-        found = _run(item, nextitem)
-        same = _failure(found) == failure
-        reports = found if same else reports
-        return same
+        if plan not in tried:
+            state.plan = plan, limit_s
+            tried[plan] = _run(item, nextitem)
+        return _failure(tried[plan]) == failure
 
     drawn = Plan(tuple(world.faults))
     hosts = world._made
@@ -93,6 +93,7 @@ def _shrunk(
     if plan is None:
         lines = ["The test does not fail in the same way when it is played again. `--sim-twice` may say why."]
     else:
+        reports = tried[plan]
         what = f"{len(plan.faults)} of {len(drawn.faults)} random faults"
         what += f", without the hosts {', '.join(plan.off)}" if plan.off else ""
         lines = [f"the smallest world that fails has {what}", _written(item, world.seed, plan)]

@@ -396,13 +396,16 @@ def _simpler(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
 
 def smallest(plan: Plan, hosts: Sequence[str], fails: Callable[[Plan], bool]) -> Plan:
     """Leave out kinds of faults, hosts and single faults, and make faults shorter, as long as `fails` says that it still
-    fails. `plan` does. No single step makes the result any smaller."""
+    fails. `plan` does. No single step makes the result any smaller.
+
+    A host stays on if the test fails without it even when there is no fault: that would be another failure."""
     known = {plan}
     while True:
         for simpler in _simpler(plan, hosts):
             if simpler not in known:
                 known.add(simpler)
-                if fails(simpler):
+                is_needed = plan.faults and simpler.off != plan.off and fails(Plan((), simpler.off))
+                if not is_needed and fails(simpler):
                     plan = simpler
                     break
         else:

@@ -34,6 +34,8 @@ class Network(Links):
         self.hosts: dict[str, Host] = {}
         self._blocked = CutLinks()
         self._note = note
+        self._has_broken = False
+        """Whether any fault of a connection has met one."""
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
         """Let nothing pass on these links, each from one host to another. Returns those that were open, for `mend`."""
@@ -121,13 +123,16 @@ class Network(Links):
         """Break each open connection of this host, also if only one side still knows it. Returns how many there were."""
         names, found = set(self._all_known([name, other or name])), dict[End, None]()
         for end in (end for host in self._ports.values() for end in host.ends):
-            if names <= {end.host.name, end.far_host.name} and breaking.can_break(end, kind) and end.peer not in found:
+            pair = {end.host.name, end.far_host.name}
+            is_chosen = name in pair if other is None else names == pair
+            if is_chosen and breaking.can_break(end, kind) and end.peer not in found:
                 found[end] = None
         for end in found:
             self._break(end, kind)
         return len(found)
 
     def _break(self, end: End, kind: str) -> None:
+        self._has_broken = True
         self._note(breaking.describe(end, kind))
         breaking.break_connection(end, kind)
 

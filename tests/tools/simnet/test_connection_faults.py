@@ -15,7 +15,7 @@ import trio
 from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
 from shardkv.tools.pytest_plugin.options import crash_points
 from shardkv.tools.simnet import LinkConditions, World
-from shardkv.tools.simnet.faults import FAULTS, USUAL
+from shardkv.tools.simnet.faults import FAULTS, USUAL, Fault, Plan, smallest
 from shardkv.tools.simnet.sweeps.play import KINDS, Cut, Play
 from tests.support.inner_pytest import played, swept
 
@@ -54,6 +54,7 @@ async def ask(stream=None, name="server"):
         (lambda net: net.reset("server"), "ECONNRESET", "ok"),
         (lambda net: net.reset("test", "server"), "ECONNRESET", "ok"),
         (lambda net: net.reset("server", "other"), "ok", "ok"),
+        (lambda net: net.reset("server", "server"), "ok", "ok"),
         (lambda net: net.silence("server"), "silent", "ok"),
         (lambda net: net.silence("server", full_buffers=True), "full", "ok"),
         (lambda net: net.make_unreachable("server"), "EHOSTUNREACH", "EHOSTUNREACH"),
@@ -189,13 +190,48 @@ def test_a_sweep_says_what_it_cannot_try() -> None:
     async def by_address(world):
         await ask(name=world.host("server", echo).addresses[0])
 
-    assert swept(by_address, kinds=["connections"]).summary().endswith("not tried: dns-error (no name was looked up)")
+    assert (
+        swept(by_address, kinds=["connections"]).summary().endswith("dns-error (no host looked up the name of another)")
+    )
     assert "no point for 'dns-error'" in swept(by_address, kinds=["reset", "dns-error"]).problem
     assert "no call inside of `with world.cancellable():` ran" in swept(by_address, kinds=["cancel"]).problem
     assert "'idle' has no point for reset" in swept(one_request, [], hosts=["idle"], kinds=["reset"]).problem
     assert not swept(one_request, [], hosts=["test", "server"], kinds=["reset"]).problem
     played(play := Play((), [Cut(1, "cancel")], kinds=["reset"]), one_request, [])
     assert play.missed() == "Point 1 has no cancel: it is for reset."
+
+
+def test_a_sweep_of_connections_within_one_host_fails() -> None:
+    async def test(world):
+        await world.host("server", echo).run(ask)
+
+    assert "between two hosts" in swept(test, hosts=["server"], kinds=["connections"]).problem
+
+
+@pytest.mark.parametrize("how", ["nursery", "gather", "wait_for"])
+def test_the_line_of_a_cancelled_call_is_that_of_the_task_that_does_the_work(how) -> None:
+    async def work():
+        await (trio if how == "nursery" else asyncio).sleep(1)
+
+    async def program(world):
+        with world.cancellable():
+            if how == "nursery":
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(work)
+            else:
+                await (asyncio.gather(work()) if how == "gather" else asyncio.wait_for(work(), 5))
+
+    async def test(world):
+        await world.host("client", backend="trio" if how == "nursery" else "asyncio").run(program, world)
+
+    played(play := Play((), kinds=["cancel"]), test)
+    assert f" at test_connection_faults.py:{work.__code__.co_firstlineno + 1} (work)" in [at.where for at in play.found]
+
+
+def test_shrinking_keeps_a_host_without_which_the_test_fails_anyway() -> None:
+    plan = Plan((Fault("reset", "server", 1, 1),))
+    smaller = smallest(plan, ["server", "idle"], lambda plan: bool(plan.faults) or "server" in plan.off)
+    assert smaller == plan._replace(off=("idle",))
 
 
 def test_the_option_for_one_point_knows_all_kinds() -> None:

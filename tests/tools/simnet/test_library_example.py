@@ -116,6 +116,11 @@ def test_a_sweep_that_can_try_nothing_fails_with_one_line(tmp_path) -> None:
         assert line in report
 
 
+def test_random_faults_that_meet_no_connection_get_a_remark(tmp_path) -> None:
+    test = "async def test_it(world):\n    world.host('idle')\n    await world.inject_faults(60, kinds='reset')\n"
+    assert "test_it: the random faults reset have met no connection" in suite(tmp_path, test)
+
+
 BACKENDS = """
 import pytest
 

@@ -78,13 +78,29 @@ def place(task: Task) -> str:
     return f"{who}{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line}){what}"
 
 
-def awaiting(coro: Any) -> str:
-    """Where a coroutine stands: the innermost line of a library, if there is one, and that of the program."""
-    like: Any = SimpleNamespace(coro=coro)
-    frames = [(frame, line) for frame, line in _frames(like) if not _is_in(frame, (*PLUMBING, "anyio"))]
+def awaiting(task: Any, outer_nurseries: int = 0) -> str:
+    """Where a task of Trio or asyncio stands: the innermost line of a library, if there is one, and that of the program."""
+    frames = [(frame, line) for frame, line in _call(task, outer_nurseries) if not _is_in(frame, (*PLUMBING, "anyio"))]
     own = [(frame, line) for frame, line in frames if _is_program(frame)]
     lines = dict.fromkeys(str(Line(frame.f_code, line)) for frame, line in (*frames[-1:], *own[-1:]))
     return f"at {', called from '.join(lines) or 'an unknown line'}"
+
+
+def _call(task: Any, outer_nurseries: int = 0) -> Frames:
+    """The frames of a task, followed by those of the first task that works for it."""
+    if isinstance(task, Task):
+        frames = _frames(task)
+        children: list[Any] = [child for one in task.child_nurseries[outer_nurseries:] for child in one.child_tasks]
+        children.sort(key=lambda child: child._counter)
+    else:
+        like: Any = SimpleNamespace(coro=task.get_coro())
+        frames, waiter = _frames(like), getattr(task, "_fut_waiter", None)
+        if frames and frames[-1][0].f_code.co_name == "wait_for":  # before Python 3.12 it starts a task
+            waiter = frames[-1][0].f_locals.get("fut")
+        children = [
+            one for one in getattr(waiter, "_children", [waiter]) if hasattr(one, "get_coro") and not one.done()
+        ]
+    return frames + _call(children[0]) if children else frames
 
 
 def _frames(task: Task) -> Frames:

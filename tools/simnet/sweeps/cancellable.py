@@ -20,6 +20,7 @@ class Cancellable:
         """Whether the sweep has cancelled this call. The call may have ended normally all the same."""
         self._play = play if play is not None and "cancel" in play.kinds else None
         self._scope: trio.CancelScope | None = None
+        self._outer_nurseries = 0
 
     def __enter__(self) -> Cancellable:
         if self._play is None:
@@ -28,6 +29,7 @@ class Cancellable:
         self._host.after_a_step.append(self._offer)
         if playing.loop is None:
             self._task: Any = trio.lowlevel.current_task()
+            self._outer_nurseries = len(self._task.child_nurseries)
             self._scope = trio.CancelScope().__enter__()
             self._offer("before its first step")  # a deadline of Trio can have passed already
         else:
@@ -40,7 +42,7 @@ class Cancellable:
         assert self._play is not None
         if self._play.struck:
             return
-        where = where or hangs.awaiting(self._task.coro if self._scope else self._task.get_coro())
+        where = where or hangs.awaiting(self._task, self._outer_nurseries)
         if self._play.offer(self._host.name, f" {where}", ("cancel",)):
             self._play.tell(f"a marked call on {self._host.name} is cancelled {where}")
             self.cancelled = True

@@ -204,9 +204,9 @@ class Play(trio.abc.Instrument):
         return names[0] if names else ""
 
     def _at_a_packet(self, kinds: tuple[str, ...], end: End, when: str) -> None:
-        host = self._swept_one(end.host, end.far_host)
         kinds = tuple(kind for kind in kinds if breaking.can_break_at_a_packet(end, kind))
-        if host and kinds and (kind := self.offer(host, f" {when}", kinds)):
+        host = self._swept_one(end.host, end.far_host) if kinds else ""
+        if host and (kind := self.offer(host, f" {when}", kinds)):
             self.tell(f"{breaking.describe(end, kind)}, {when}")
             breaking.break_connection(end, kind)
 

@@ -32,7 +32,7 @@ UNCAUGHT = (
 NO_POINT = {
     "crash": "no program sends anything, or changes a file in its folder",
     "cancel": "no call inside of `with world.cancellable():` ran",
-    "dns-error": "no name was looked up",
+    "dns-error": "no host looked up the name of another",
 }
 """Why a kind of fault has no point. The other kinds need a connection."""
 
@@ -185,7 +185,7 @@ class Sweep:
     def _kinds_without_points(self, first: Play) -> str:
         found = {kind for point in first.found for kind in point.kinds or ["crash"]}
         for kind in (kind for kind in first.kinds if kind not in found):
-            why = NO_POINT.get(kind, "no connection was made")
+            why = NO_POINT.get(kind, "no connection between two hosts has a point for it")
             if kind == "cancel" or kind in self.kinds:
                 return f"The sweep has no point for {kind!r}: {why}."
             self.gaps.add(f"{kind} ({why})")
@@ -328,7 +328,8 @@ def _without_traffic(first: Play) -> str:
     if busy and not idle:
         return ""
     who = f"The host {idle[0]!r} has no" if idle else "No host has a"
-    return f"{who} point for {', '.join(kind for kind in first.kinds if kind != 'cancel')} while the test runs."
+    kinds = ", ".join(kind for kind in first.kinds if kind != "cancel")
+    return f"{who} point for {kinds}. Only connections and lookups between two hosts count."
 
 
 def _sample(points: list[tuple[Play, int]], most: int) -> list[tuple[Play, int]]:
