@@ -176,7 +176,9 @@ class History:
         what a get has found, and `version` is the version that the answer named.
         """
         op = self._ops[number]
-        if op.op != "get" and value is not None and answer is NOT_TOLD and frozen(value) != op.value:
+        # The reply to a write may have an empty value.
+        is_told = value is not None and not (op.op in OPS and value in (b"", ""))
+        if op.op != "get" and is_told and answer is NOT_TOLD and frozen(value) != op.value:
             op = OpWithDroppedValue(op.client, op.op, op.key, op.value, op.version, op.start, happened=op.happened)
         self._ops[number] = replace(
             op,

@@ -94,7 +94,8 @@ def _why_ignored(op: Op, model: Model) -> str:
         if op.op == "get" and op.result == "ok" and op.version and op.version != op.now:
             return "the version of a get would be ignored: give it to `end`, not to `begin`"
         repeats = op.op in OPS and op.answer in (op.value, op.now, (op.value, op.now))
-        if is_answered and not (repeats or op.answer is True or op.answer in (NOT_TOLD, None, "OK", b"OK")):
+        answer = op.answer.lower() if isinstance(op.answer, str | bytes) else op.answer
+        if is_answered and not (repeats or answer is True or answer in (NOT_TOLD, None, "ok", b"ok")):
             return f"the answer of {op.op!r} would be ignored: keys have only `value` and `version`; use another model"
     elif is_answered and type(model).__module__.startswith(f"{__package__}."):
         is_read = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))

@@ -49,6 +49,7 @@ def test_a_result_that_would_be_ignored_is_an_error(model, steps, why):
         (None, [("set", b"one", {}), ("get", None, {"value": b"one"})]),
         (None, [("set", b"one", {"answer": True, "value": b"one"}), ("put", b"two", {"answer": "OK"})]),
         (None, [("put", b"one", {"version": 1, "answer": 1}), ("get", None, {"value": b"one", "answer": b"one"})]),
+        (None, [("put", b"one", {"value": b""}), ("put", b"two", {"answer": "ok"}), ("delete", None, {"value": b""})]),
         (None, [("ping", None, {"result": "failed"})]),
         (RegisterModel(), [("write", [1], {"value": [1]}), ("read", None, {"value": [1], "answer": [1]})]),
         (CounterModel(), [("inc", None, {"answer": 1})]),
