@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import os
 import random
+import stat
 import tempfile
 from ast import literal_eval
 from collections.abc import Callable
@@ -191,7 +192,12 @@ class Trial:
                 f"{name!r} is not as the recording says. It was changed by a process that the action did not start, by "
                 "an unknown call, or by two writes at the same moment"
             )
-        if any(one.mode not in (None, trees[0].get(name, one).mode) for name, one in trees[1].items()):
+        modes = ((one.mode, trees[0].get(name, one).mode) for name, one in trees[1].items())
+        # A new directory inherits the setgid bit of its parent, which no call shows.
+        if any(mode is not None and (mode ^ (found or 0)) & ~stat.S_ISGID for mode, found in modes):
+            run.gaps.add(
+                "the modes of files during the action, because something unrecorded, such as an ACL, has set one"
+            )
             run.watcher.forget_modes()
             run.end = Replay(run.watcher, start.owed, set()).to(len(run.watcher.steps))
         return run

@@ -233,8 +233,10 @@ class _Test:
         self._clear_caches()
         try:
             noting = nullcontext() if before is None else looks.noting_loaders(before, Snapshot(self.check))
-            with raising_subtests([]), noting:
+            with raising_subtests(failed_subtests := list[BaseException]()), noting:
                 result = await host.run(_call, self.check, *arguments)
+            if failed_subtests:  # the check has caught what a real subtest would never have raised
+                raise failed_subtests[0]
             if result is False:
                 raise AssertionError("the check returned False")
         except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`

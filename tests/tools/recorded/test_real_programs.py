@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import unittest
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -32,7 +33,10 @@ def test_a_failed_subtest_fails_the_check_and_a_skipped_one_does_not(sweep, subt
     def check(subtest):
         with subtest("skipped"):
             pytest.skip("only this one")
-        with subtest("contents"):
+        with (
+            suppress(AssertionError),
+            subtest("contents"),
+        ):  # a subtest does not raise, so nothing can catch its failure
             assert read() in (OLD, NEW)
 
     result = Case().run(unittest.TestResult())
@@ -165,9 +169,25 @@ def test_a_mode_that_the_recording_lacks_comes_from_the_real_file(sweep, monkeyp
     def action():
         os.fchmod(os.open("f", os.O_WRONLY | os.O_CREAT, 0o400), 0o600)
 
-    assert "all " in sweep(
+    assert "not tried: the modes of files" in sweep(
         None, action, lambda returned: not returned or Path("f").stat().st_mode & 0o777 == 0o600, kinds="kill"
     )
+
+
+def test_an_inherited_setgid_bit_does_not_hide_a_late_chmod(sweep, tmp_path):
+    def action():
+        os.mkdir("directory")
+        os.close(os.open("f", os.O_WRONLY | os.O_CREAT, 0o400))
+        os.chmod("f", 0o600)
+
+    def check():
+        return not Path("f").exists() or Path("f").stat().st_mode & 0o777 == 0o600
+
+    (parent := tmp_path / "shared").mkdir()
+    parent.chmod(0o2755)
+    (parent / "data").mkdir()
+    with pytest.raises(AssertionError, match="the check fails after"):
+        sweep(None, action, check, folder=parent / "data", kinds="kill")
 
 
 def test_a_file_keeps_the_time_that_setup_gave_it(sweep):
