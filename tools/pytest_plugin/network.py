@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 OTHER_MARKS = ("trio", "anyio", "asyncio")
 """By these marks other plugins recognize their tests."""
 ON_TRIO = 'a test with `world` runs on Trio; only the programs of `world.host(..., backend="asyncio")` run on asyncio'
+REPEATS = f"it repeats the case for Trio: {ON_TRIO}"
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -64,7 +65,9 @@ def _backend_in(values: dict[str, Any]) -> object:
 
 
 def _skip_asyncio_twins(items: list[pytest.Function]) -> None:
-    """anyio's case for asyncio would only repeat the one for Trio, under a wrong name."""
+    """anyio's case for asyncio would only repeat the one for Trio, under a wrong name. But a test that reads
+    `anyio_backend` may give it to a host. Such a case runs, and counts as skipped only if it passes without an asyncio
+    host."""
     cases: dict[object, list[tuple[pytest.Function, list[int]]]] = {"trio": [], "asyncio": []}
     for item in items:
         params = item.callspec.params if hasattr(item, "callspec") else {}
@@ -72,8 +75,18 @@ def _skip_asyncio_twins(items: list[pytest.Function]) -> None:
             cases[backend].append((item, [id(value) for name, value in params.items() if name != "anyio_backend"]))
     twins = [others for item, others in cases["trio"] if all(mark.name != "skip" for mark in item.own_markers)]
     for item, others in cases["asyncio"]:
-        if others in twins:
-            item.add_marker(pytest.mark.skip(reason=f"it would repeat the case for Trio: {ON_TRIO}"))
+        info = item._fixtureinfo
+        theirs = (found[-1] for name, found in info.name2fixturedefs.items() if not name.startswith("anyio_backend"))
+        read = {*info.argnames, *(name for fixture in theirs for name in fixture.argnames)}
+        if others in twins and any(name.startswith("anyio_backend") for name in read):
+            item._shardkv_has_trio_case = True  # type: ignore[attr-defined]
+        elif others in twins:
+            item.add_marker(pytest.mark.skip(reason=REPEATS))
+
+
+def _has_asyncio_host(item: pytest.Function) -> bool:
+    world = state_of(item).world
+    return world is not None and world._has_asyncio_host
 
 
 def _may_get_our_world(collector: Any, test: object) -> bool:
@@ -134,7 +147,7 @@ def _remarks(item: pytest.Function) -> Iterator[str]:
         kinds = {fault.kind for fault in world.faults}
         if idle := sorted(kinds & {"reset", "silent-links", "clogged-links"}):
             yield f"the random faults {', '.join(idle)} have met no connection"
-    if _backend_in(item.funcargs or {}) == "asyncio":
+    if _backend_in(item.funcargs or {}) == "asyncio" and not _has_asyncio_host(item):
         yield f"`anyio_backend` says asyncio, but {ON_TRIO}"
     for name, found in item._fixtureinfo.name2fixturedefs.items():
         func = found[-1].func
@@ -147,8 +160,13 @@ def _remarks(item: pytest.Function) -> Iterator[str]:
 def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[None, Any, None]:
     """Keep the remarks about a test for the summary. A warning would fail suites that have passed so far."""
     outcome = yield
-    if call.when == "call" and outcome.excinfo is None and runs_in_world(item) and (remarks := list(_remarks(item))):
-        setattr(outcome.get_result(), REMARKS, remarks)
+    if call.when != "call" or outcome.excinfo is not None or not runs_in_world(item):
+        return
+    report = outcome.get_result()
+    if report.passed and hasattr(item, "_shardkv_has_trio_case") and not _has_asyncio_host(item):
+        report.outcome, report.longrepr = "skipped", (item.location[0], (item.location[1] or 0) + 1, REPEATS)
+    elif remarks := list(_remarks(item)):
+        setattr(report, REMARKS, remarks)
 
 
 # --- what happened -------------------------------------------------------------------------------------------------------

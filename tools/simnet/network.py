@@ -155,7 +155,8 @@ class Network(Links):
 
     def _known(self, name: str) -> str:
         if name not in self.hosts:
-            raise ValueError(f"no host is called {name!r}; there are {', '.join(self.hosts)}")
+            hint = "" if isinstance(name, str) else ". Give a host's name, not the host"
+            raise ValueError(f"no host is called {name!r}; there are {', '.join(self.hosts)}{hint}")
         return name
 
     def _all_known(self, names: Iterable[str]) -> list[str]:

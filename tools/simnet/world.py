@@ -151,6 +151,7 @@ class World:
         """When it ended, in virtual seconds."""
         self._early: list[Callable[[], None]] = []
         self._made: list[str] = []
+        self._has_asyncio_host = False
         """The names of the hosts that `host` has made."""
         self._guest: object = None
         """What a simulated shardkv keeps here, if one was started."""
@@ -197,6 +198,7 @@ class World:
 
             host._new_process, host._system.on_asyncio = Process, True
         self._made.append(name)
+        self._has_asyncio_host |= backend == "asyncio"
         if program is not None:
             host.add(program, *args)
         if self._plan is None or name not in self._plan.off:
@@ -257,7 +259,8 @@ class World:
         Hosts go down again and again and are back within milliseconds, a kill is followed by a power cut, and all `hosts`
         lose their power at once, as far as `kinds` has "kill" and "crash".
         """
-        kinds = kinds_in(kinds, FAULTS)
+        if not (kinds := kinds_in(kinds, FAULTS)):
+            raise ValueError("`kinds` is empty: name at least one fault")
         chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
         may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
         names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]

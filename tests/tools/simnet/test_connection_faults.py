@@ -340,3 +340,34 @@ def test_logged_and_unhandled_exceptions_are_told_apart() -> None:
     assert unhandled.startswith("server had an unhandled KeyError at test_connection_faults.py")
     assert unhandled in world.report()
     assert any(line.startswith("server logged the exception ValueError at test_conn") for line in world.report())
+
+
+def test_a_cancelled_call_is_not_placed_in_a_task_that_runs_beside_it():
+    async def heartbeat():
+        await trio.sleep_forever()
+
+    async def program(world):
+        is_held = False
+        with world.cancellable():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(heartbeat)
+                await trio.sleep(1)
+                is_held = True
+                await trio.sleep(1)
+                is_held = False
+                nursery.cancel_scope.cancel()
+        assert not is_held
+
+    async def test(world):
+        await world.host("client").run(program, world)
+
+    (cause,) = swept(test, kinds=["cancel"]).causes()
+    assert "(program)" in (report := "".join(cause.lines())) and "heartbeat" not in report
+
+
+async def test_no_kinds_and_a_host_in_place_of_its_name_are_refused_clearly(world):
+    host = world.host("idle")
+    with pytest.raises(ValueError, match="`kinds` is empty"):
+        await world.inject_faults(10, kinds=[])
+    with pytest.raises(ValueError, match="Give a host's name"):
+        world.net.reset(host)

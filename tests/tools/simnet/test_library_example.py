@@ -129,12 +129,15 @@ async def test_both(world, anyio_backend, number): pass
 
 @pytest.mark.parametrize("anyio_backend", [("asyncio", {"debug": True})])
 async def test_only_asyncio(world, anyio_backend): pass
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio", "trio"])
+async def test_host(world, anyio_backend): world.host("client", backend=anyio_backend)
 """
 
 
 def test_anyios_case_for_asyncio_is_skipped_or_gets_a_remark(tmp_path) -> None:
     report = suite(tmp_path, BACKENDS, "-v", others=True)
-    assert "3 passed, 2 skipped" in report
+    assert "5 passed, 2 skipped" in report and "test_host[asyncio] PASSED" in report
     assert "test_both[asyncio-1] SKIPPED" in report
     assert re.findall(r"::(\w+).*`anyio_backend` says asyncio", report) == ["test_only_asyncio"]
 

@@ -92,6 +92,8 @@ def _call(task: Any, outer_nurseries: int = 0) -> Frames:
         frames = _frames(task)
         children: list[Any] = [child for one in task.child_nurseries[outer_nurseries:] for child in one.child_tasks]
         children.sort(key=lambda child: child._counter)
+        if not any(frame.f_code.co_qualname in ("NurseryManager.__aexit__", "Nursery.start") for frame, _ in frames):
+            children = []  # it does not wait for them
     else:
         like: Any = SimpleNamespace(coro=task.get_coro())
         frames, waiter = _frames(like), getattr(task, "_fut_waiter", None)
