@@ -40,10 +40,11 @@ COMMANDS = (SCRIPT, "shardkv", "shardkv.tools.cli.main")
 BUILDER = "tests.support.used_cluster"
 OF_TESTS = (
     *COMMANDS,
-    *("shardkv.tools.serve", "shardkv.tools.chaos.clocked_peer", "tests.powercut.peer_load"),
-    *("shardkv.tools.bench.generator", "tests.powercut.child", "tests.support.short_log_peer", BUILDER),
+    *("shardkv.tools.serve", "shardkv.tools.chaos.clocked_peer"),
+    *("shardkv.tools.bench.generator", "tests.support.short_log_peer", BUILDER),
 )
-"""The programs that are forked for pytest. It starts its one fork server really, and so the peers of `LocalCluster.up`."""
+"""The programs that are forked for pytest. It starts its one fork server really, and so the peers of `LocalCluster.up`.
+A program that plants bugs must not be listed, because it has to import the changed modules itself."""
 OF_COMMANDS = (*OF_TESTS, "shardkv.tools.cluster.fork_server")
 """The programs that are forked for the forked `BUILDER`, and for a forked command of `STARTING_OTHERS`."""
 STARTING_OTHERS = {"up", "peer", "group", "restore", "recover", "upgrade", "inspect", "story", "demo", "chaos"}
