@@ -99,6 +99,7 @@ class TestWithStrace:
         code, (report,) = powercut("--plant", bug, "--states", "120", "--keep", str(tmp_path / "kept"))
         assert code == 1 and report["planted"] == bug
         failure = report["failures"][-1]
+        assert "NotPlanted" not in str(failure["wrong"]), "the states fail only because the checker cannot start"
         assert failure["wrong"] and Path(failure["kept"]).is_dir()
         code, (again,) = powercut("--recording", str(tmp_path / "kept" / "store"), "--state", failure["state"])
         assert code == 1 and again["failures"][0]["wrong"] == failure["wrong"]

@@ -228,7 +228,7 @@ class ProcessCluster(Cluster):
 
     def _tell_peers(self, cuts: Cuts, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
         if self._cut_file is None:
-            raise WrongCall("these peers were not started for faults: use shardkv_cluster(cuts=True) or shardkv_both")
+            raise WrongCall("these peers were not started for cuts: use shardkv_cluster(cuts=True) or shardkv_both")
         self._cut_file.write(cuts, disks, self.addresses(), silent)
         self._cuts, self._disk_faults = cuts, disks
 
