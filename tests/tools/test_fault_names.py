@@ -1,4 +1,4 @@
-"""The table in docs/testing/faults.md is true for the two simulators and for chaos."""
+"""The table in docs/reference/faults.md is true for the two simulators and for chaos."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from shardkv.tools.sim.faults import FAULTS as OF_CLUSTERS
 from shardkv.tools.simnet.faults import FAULTS as OF_WORLDS
 from shardkv.tools.simnet.faults import USUAL
 
-PAGE = (Path(__file__).parents[2] / "docs/testing/faults.md").read_text().partition("\n## ")[0]
+PAGE = (Path(__file__).parents[2] / "docs/reference/faults.md").read_text().partition("\n## ")[0]
 ROWS = [[cell.strip(" `") for cell in row.split("|")[1:-1]] for row in re.findall(r"(?m)^\| `.*", PAGE)]
 
 

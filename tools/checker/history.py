@@ -1,6 +1,6 @@
 """Histories: what clients asked, when, and what they were told.
 
-`docs/testing/history-format.md` describes the file format of `shardkv check`: one JSON object per line. `OPERATION` and
+`docs/reference/history-format.md` describes the file format of `shardkv check`: one JSON object per line. `OPERATION` and
 `KEY_VALUE` are its fields. `shardkv.tools.checker.history_file` reads a whole file, also one of Jepsen.
 
 The rules of keys with versions: a missing key has version 0. The first put gives it any version that is greater than
@@ -42,7 +42,7 @@ class BadHistory(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """One operation. `docs/testing/history-format.md` describes the fields. `end` is `FOREVER` if there was no answer.
+    """One operation. `docs/reference/history-format.md` describes the fields. `end` is `FOREVER` if there was no answer.
 
     `value` is what the operation takes, and `answer` what it returned. A "get" has what it returned in `value`, though.
     """

@@ -136,7 +136,7 @@ MISSING = State(None, 0)
 
 
 class VersionedModel(Model):
-    """Keys with a value and a version: "get", "put" and "delete". `docs/testing/history-format.md` describes the answers.
+    """Keys with a value and a version: "get", "put" and "delete". `docs/reference/history-format.md` describes the answers.
 
     `initial` has the value and the version of each key that exists at the beginning. With `jumps`, a put may give any
     greater version, as the first one after a restore does.

@@ -6,7 +6,7 @@ when the program asked the kernel. From then on a power cut may leave the write 
 when the call returned. Only then is a write surely before a later sync, and only then is a sync done. What a program tells
 others (a `Mark`, bytes to a socket) may be known from `BEGIN` on.
 
-docs/testing/disk-model.md has the rules.
+docs/reference/disk-model.md has the rules.
 
 An `Atom` is one thing that may be found in an older version. A `Choice` says which version of each atom is on the disk.
 """

@@ -1,4 +1,4 @@
-"""The rules that both disk models share: `disk` here, and `shardkv.tools.simnet.disk`. See docs/testing/disk-model.md.
+"""The rules that both disk models share: `disk` here, and `shardkv.tools.simnet.disk`. See docs/reference/disk-model.md.
 
 A gap names states that a model leaves out. A report with a gap never says "all".
 """

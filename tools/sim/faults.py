@@ -127,7 +127,7 @@ FAULTS: dict[str, Fault] = {
     "snapshot": _snapshot,
     **{name: cut_fault(cut) for name, cut in CUTS.items()},
 }
-"""All kinds, by name. `docs/testing/faults.md` says what each of them does."""
+"""All kinds, by name. `docs/reference/faults.md` says what each of them does."""
 ALL_KINDS = tuple(FAULTS)
 
 

@@ -186,7 +186,7 @@ FAULTS: dict[str, Happens] = {
     "slow": _slow,
     **{name: partial(_cut, cut) for name, cut in CUTS.items()},
 }
-"""All kinds, by name. `docs/testing/faults.md` says what each of them does."""
+"""All kinds, by name. `docs/reference/faults.md` says what each of them does."""
 USUAL = tuple(FAULTS)
 """Those that happen unless the test names others. New kinds never join them, or old tests would change."""
 OF_DISKS: dict[str, Happens] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}

@@ -1,4 +1,4 @@
-"""`shardkv powercut`: a program that does not sync is caught, one that does is not. The page docs/reference/powercut.md
+"""`shardkv powercut`: a program that does not sync is caught, one that does is not. The page docs/testing/powercut.md
 has more."""
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ from shardkv.tools.sim.watch import Watch
 from tests.reference.pages import api_source
 from tests.tools.installed import CHECKOUT, Install
 
-PAGE = (CHECKOUT / "docs/reference/other-test-tools.md").read_text(encoding="utf-8")
+PAGE = (CHECKOUT / "docs/testing/other-test-tools.md").read_text(encoding="utf-8")
 EXAMPLES = CHECKOUT / "docs/examples"
 
 

@@ -1,6 +1,6 @@
 """The disk of a simulated host: what programs see now, and what a crash may leave of it. No I/O.
 
-docs/testing/disk-model.md has the rules. This model runs beside a program for as long as it likes, so it keeps only what is
+docs/reference/disk-model.md has the rules. This model runs beside a program for as long as it likes, so it keeps only what is
 not durable yet, and draws one state; `states` lists them all.
 
 A sync can fail. As on Linux, the pages count as written then: no later sync stores them, unless they are changed again.
