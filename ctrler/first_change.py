@@ -26,7 +26,9 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.codec import CodecError, array, dumps, shown
 from shardkv.replies import ShardStatus, statuses_of
 
-REBUILD_THEM = "these controllers are new, and a first configuration would hide its keys. Run `shardkv ctrl rebuild`"
+REBUILD_THEM = "these controllers are new, and a first configuration would hide its keys, so run `shardkv ctrl rebuild`"
+UNLESS_COPYING = "if `shardkv up --from FOLDER` is filling this cluster, let it finish, or run it again if it has ended"
+"""A group that is being filled from a folder looks like one whose controllers were lost, so the advice names both cases."""
 CATCH_UP_S = 2.0
 
 RESTORING = "restoring"
@@ -116,7 +118,7 @@ async def refuse_a_past(config: ShardConfig, groups: Sequence[ShardGroup], heard
 
     await for_all(groups, ask)
     if old:
-        raise Refused(f"group {min(old)} has had shards: {REBUILD_THEM}")
+        raise Refused(f"group {min(old)} has had shards: {UNLESS_COPYING}. Otherwise {REBUILD_THEM}")
 
 
 async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
@@ -134,6 +136,7 @@ async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], rep
                 again = "if `shardkv up --from FOLDER` has ended, run it again"
                 raise UnexpectedReply(f"group {group.gid} has a part of a copy: {again}")
             if not fits:
-                raise UnexpectedReply(f"group {group.gid} has had shards: {REBUILD_THEM} after `shardkv ctrl renew`")
+                advice = f"{UNLESS_COPYING}. Otherwise {REBUILD_THEM} after `shardkv ctrl renew`"
+                raise UnexpectedReply(f"group {group.gid} has had shards: {advice}")
 
     await in_turns(groups, wait_for)
