@@ -19,11 +19,11 @@ from rich.text import Text
 
 PICTURE = Path(__file__).resolve().parents[2] / "docs" / "demo.svg"
 ARGUMENTS = ("demo", "--peers", "3")
-COLUMNS = 116
+COLUMNS = 100
 
 
 def on_a_terminal() -> tuple[int, str]:
-    """The exit code of the demo, and what it has printed. Only on a terminal does it print its steps."""
+    """The exit code of the demo, and what it has printed."""
     ours, its = pty.openpty()
     environment = {**os.environ, "COLUMNS": str(COLUMNS), "TERM": "xterm", "PYTHONIOENCODING": "utf-8"}
     demo = subprocess.Popen([sys.executable, "-m", "shardkv", *ARGUMENTS], stdout=its, env=environment)

@@ -124,11 +124,7 @@ TABLES = {
         "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
     ),
     "size": Table("shardkv bench scale --quick --parts growth --keys 10000,100000,400000 --json", size),
-    "demo": Table(
-        f"{MEASURE}demo_picture",
-        lambda _: "![The output of shardkv demo --peers 3](../demo.svg)",
-        "docs/testing/demo.md",
-    ),
+    "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
     # Last, because it takes nearly as long as all others together. It has no wall time, so other work may run meanwhile.
     "most-groups": Table(f"{MEASURE}many_groups 400:16384"),

@@ -139,7 +139,7 @@ def test_a_program_may_import_shardkv_and_then_start_pytest(installed: Install, 
 @pytest.mark.process
 def test_the_demo_passes_outside_the_checkout(installed: Install, tmp_path: Path) -> None:
     done = installed.run("shardkv", "demo", "--peers", "3", cwd=tmp_path)
-    assert done.returncode == 0 and "the killed peer was back" in done.stdout, done.stdout
+    assert done.returncode == 0 and "from its own disk" in done.stdout, done.stdout
 
 
 def build(source: Path, what: str) -> subprocess.CompletedProcess[str]:

@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import stat
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import json_option, put_out, put_table, run, told_to_end
+from shardkv.shell import command, wrapped
+from shardkv.tools.cli.common import json_option, put_out, run, told_to_end
+from shardkv.tools.cli.streams import OutputLost
 from shardkv.tools.common.failure import NEGATIVE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.demos.demo import DemoResult
 
-PUBLISHED = {3: ("32.4", "9007"), 5: ("51.2", "9580")}
-"""The seconds and requests that the write-up has published (docs/testing/demo.md), by the number of controllers."""
+WIDTH = 100
+INTRODUCTION = (
+    "This demo crashes a real process of a real cluster. The cluster's keys are split into shards, and groups of processes "
+    "store the shards. The controllers keep the configuration, which says which group has which shard."
+)
 
 
 @click.command()
@@ -33,9 +41,15 @@ PUBLISHED = {3: ("32.4", "9007"), 5: ("51.2", "9580")}
     show_default=True,
     help="The configuration is kept by a Raft group (kvraft), or by one server (kvsrv).",
 )
-@click.option("--down", type=click.Choice(["follower", "leader"]), default="follower", show_default=True)
+@click.option(
+    "--down",
+    type=click.Choice(["follower", "leader"]),
+    default="follower",
+    show_default=True,
+    help="Which controller to kill.",
+)
 @click.option("--lease-reads", is_flag=True, help="Serve reads under a leader lease, without a quorum round trip.")
-@click.option("--keep", is_flag=True, help="Keep the directory even if the run passed.")
+@click.option("--keep", is_flag=True, help="Keep the directories of all peers, even if the run passed.")
 @click.option(
     "--html",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -47,7 +61,8 @@ def demo(
 ) -> None:
     """Kill a controller (kill -9), and watch its group stay available and the peer recover from its own disk.
 
-    The scenario TestRaftPeerDown5D on real processes and real disks, in a temporary directory.
+    The scenario TestRaftPeerDown5D on real processes and real disks, in a temporary directory. It prints each step, and
+    then a command that shows the killed controller's disk. Only a small copy of that disk stays, until the next demo.
 
     \b
     Example: shardkv demo --peers 3 --down leader
@@ -60,9 +75,9 @@ def demo(
         fail("--peers needs --store kvraft: a kvsrv is a single server", 2)
     told_to_end()
     counts = [1] if store == "kvsrv" else [int(peers)] if peers else [3] if html else [3, 5]
-    outcomes = [_one(count, store, down, lease_reads, keep, html, as_json) for count in counts]
     if not as_json:
-        _table(outcomes)
+        click.echo("\n".join(wrapped(INTRODUCTION, WIDTH)))
+    outcomes = [_one(count, store, down, lease_reads, keep, html, as_json) for count in counts]
     sys.exit(0 if all(outcome.passed for outcome in outcomes) else NEGATIVE)
 
 
@@ -72,19 +87,20 @@ def _one(
     from shardkv.tools.demos.demo import run_demo, write_page
 
     folder = Path(tempfile.mkdtemp(prefix="shardkv-demo-"))
-    quiet = as_json or not sys.stdout.isatty()
+    disk = folder / "killed"
     told: list[tuple[int, str]] = []
 
     def tell(line: str) -> None:
         told.append((time.time_ns() // 1_000_000, line))
-        if not quiet:
-            click.echo(f"  {line}")
+        if not as_json:
+            with suppress(OutputLost):  # a reader such as `head` has gone: that does not fail the run, which cleans up
+                click.echo("\n".join(wrapped(line, WIDTH, f"{len(told):2}. ", "    ")))
 
     if not as_json:
-        click.echo(f"Test (5D): Config with one peer down, {down} of {peers} {store} (real processes, real disks)...")
+        click.echo()
     how: dict[str, Any] = {"peers": peers, "store": store, "down": down, "lease_reads": lease_reads, "tell": tell}
     try:
-        outcome = run(lambda: run_demo(folder / "cluster", **how))
+        outcome = run(lambda: run_demo(folder / "cluster", copy_to=None if as_json else disk, **how))
     except KeyboardInterrupt:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
@@ -99,13 +115,21 @@ def _one(
             outcome.findings.append(f"{html} cannot be written: {error.strerror}")
             outcome.passed = False
     if outcome.passed and not keep:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(folder / "cluster", ignore_errors=True)
+        with suppress(OSError):  # then the copy stays where it is, and so does its folder
+            disk = disk if as_json else _replace_last_copy(disk, peers)
+            folder.rmdir()
     if as_json:
         put_out({k: round(v, 4) if isinstance(v, float) else v for k, v in asdict(outcome).items()})
     else:
         word = "... Passed --" if outcome.passed else "... FAILED --"
         times = f"time {outcome.seconds:4.1f}s #peers {peers} #RPCs {outcome.rpcs:5d} #Ops {outcome.ops:4d}"
         click.echo(f"  {word}  {times}")
+        if disk.exists():
+            click.echo(f"\nTo look at the disk of {outcome.killed} as the kill left it, run:")
+            click.echo("  " + command([*_program(), "inspect", "info"], disk))
+        if keep and outcome.passed:
+            click.echo(f"The directories of all peers are kept in {folder / 'cluster'}")
     for problem in [outcome.error, *outcome.findings]:
         if problem:
             click.echo(f"shardkv demo: {problem}", err=True)
@@ -114,28 +138,22 @@ def _one(
     return outcome
 
 
-def _table(outcomes: list[DemoResult]) -> None:
-    """What each run has measured, beside the published figures."""
-    from rich.table import Table
+def _replace_last_copy(disk: Path, peers: int) -> Path:
+    """Move the copy of the killed peer's disk to where the last run with as many controllers left its copy, so that copies
+    do not pile up. Returns the new path. Raises `OSError`."""
+    copies = Path(tempfile.gettempdir(), f"shardkv-demo-{os.getuid()}")
+    copies.mkdir(mode=0o700, exist_ok=True)
+    found = copies.lstat()
+    if found.st_uid != os.getuid() or not stat.S_ISDIR(found.st_mode):  # anybody can create this name
+        raise PermissionError(f"{copies} is not a directory of this user")
+    place = copies / f"killed-of-{peers}"
+    shutil.rmtree(place, ignore_errors=True)
+    return disk.rename(place)
 
-    table = Table("peers", "", "s", "requests", "s from ready", "requests")
-    for outcome in outcomes:
-        clocks = [(outcome.seconds, outcome.rpcs), (outcome.ready_seconds, outcome.ready_rpcs)]
-        figures = [text if rpcs else "-" for seconds, rpcs in clocks for text in (f"{seconds:.2f}", str(rpcs))]
-        down = "server" if outcome.store == "kvsrv" else outcome.down
-        table.add_row(str(outcome.peers), f"this run, {down} down" if outcome.passed else "this run, FAILED", *figures)
-        if outcome.peers in PUBLISHED:
-            table.add_row("", "the write-up, published", *PUBLISHED[outcome.peers], "-", "-")
-        table.add_section()
-    put_table(table)
-    click.echo("s: from the beginning of the test, set-up included; from ready: from when every group has a leader")
-    if any(outcome.peers in PUBLISHED for outcome in outcomes):
-        click.echo(
-            "published: not measured here; Go code in one process, in memory, on another machine (docs/testing/demo.md)"
-        )
-    for outcome in outcomes:
-        if outcome.recovered:
-            peers = f"{outcome.peers} peer{'s' * (outcome.peers > 1)}"
-            query, back = outcome.query_seconds * 1000, outcome.recovery_seconds
-            click.echo(f"{peers}: the query took {query:.1f} ms, the killed peer was back after {back:.2f} s")
-            click.echo(f"{peers}: {outcome.recovery()}")
+
+def _program() -> list[str]:
+    """Return the words that start this installation from the user's shell. After `make demo`, it is not on the PATH."""
+    script, on_path = Path(sys.executable).with_name("shardkv"), shutil.which("shardkv")
+    if on_path is not None and os.path.realpath(on_path) in map(os.path.realpath, (script, sys.argv[0])):
+        return ["shardkv"]
+    return [str(script)] if script.exists() else [sys.executable, "-m", "shardkv"]

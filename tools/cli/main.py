@@ -100,7 +100,7 @@ def _show_version(context: click.Context, option: click.Parameter, wanted: bool)
     help="Show the version, and whether it is pure Python or compiled.",
 )
 def cli() -> None:
-    """A sharded, replicated, durable key/value service.
+    """A sharded, replicated key/value store, and a kit for crash tests.
 
     \b
     Example:

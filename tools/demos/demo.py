@@ -45,7 +45,7 @@ from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.harness.snapshots import snapshot_processes
-from shardkv.tools.inspect.ask.reader import peer_info
+from shardkv.tools.inspect.ask.reader import ask, peer_info
 from shardkv.tools.inspect.judge.timeline import Event, events, place_crash
 from shardkv.tools.inspect.judge.verdict import findings, judge
 from shardkv.tools.inspect.show.verdict_page import traces_of, verdict_page
@@ -94,13 +94,13 @@ class DemoResult:
     error: str = ""
 
     def recovery(self) -> str:
-        """What the killed peer has recovered, in words."""
-        what = f"{self.killed} recovered configuration {self.recovered_config} from its own disk"
+        """Say in one sentence what the killed peer has recovered."""
+        what = f"{self.killed} restarted, and recovered configuration {self.recovered_config} from its own disk"
         if self.snapshot_index is None:
-            return what
-        empty = "" if self.snapshot_index else " (empty)"
+            return f"{what}."
+        snapshot = f"a snapshot up to log entry {self.snapshot_index}" if self.snapshot_index else "no snapshot"
         entries = f"{self.replayed_entries} {'entry' if self.replayed_entries == 1 else 'entries'}"
-        return f"{what}: snapshot at index {self.snapshot_index}{empty}, plus {entries}"
+        return f"{what}: it loaded {snapshot}, and replayed {entries} from its log."
 
 
 @dataclass
@@ -117,6 +117,8 @@ class DemoRun:
     """When the test began, on the monotonic clock."""
     uncounted_s: float = 0.0
     uncounted_requests: int = 0
+    copy_to: Path | None = None
+    """Where to put a copy of the killed peer's directory, as the kill left it."""
 
     async def counted(self) -> dict[str, int]:
         """How many requests each running peer has sent. This question itself is not counted."""
@@ -158,20 +160,31 @@ async def check_gets(at: DemoRun) -> None:
 
 
 async def run_demo(
-    folder: Path, *, peers: int, store: str, down: str, tell: Tell, lease_reads: bool = False
+    folder: Path,
+    *,
+    peers: int,
+    store: str,
+    down: str,
+    tell: Tell,
+    lease_reads: bool = False,
+    copy_to: Path | None = None,
 ) -> DemoResult:
-    """Run the scenario once, in a new directory. Does not raise if the scenario fails; the result says so."""
+    """Run the scenario once, in a new directory. Does not raise if the scenario fails; the result says so.
+
+    `tell` gets each step as text for the user. `copy_to` is a new directory for a copy of the killed peer's disk."""
     outcome = DemoResult(peers=peers, store=store, down=down, lease_reads=lease_reads)
     began = time.monotonic()
     share_token()
     layout = Layout(ctrl_peers=peers, groups=2, replicas=3, store=store, join=False, lease_reads=lease_reads)
     try:
-        tell(f"starting {peers} controller peer{'s' * (peers > 1)} ({store}) and groups 1 and 2 of 3 peers each")
+        tell(f"Starting {peers} controller{'s' * (peers > 1)}, and groups 1 and 2 with 3 processes each.")
         async with stage(folder, layout, tell, outcome) as at:
-            shards = (await at.ctl.query()).shards
+            at.copy_to = copy_to
+            first = await at.ctl.query()
+            shards = first.shards
             if set(shards) != {1}:
                 raise DemoFailed(f"group 1 must own all shards at the beginning: {shards}")
-            tell(f"every group has a leader; group 1 owns all {len(shards)} shards")
+            tell(f"In configuration {first.num}, group 1 has all {len(shards)} shards.")
             await (_kvsrv_scenario if store == "kvsrv" else _raft_scenario)(at)
             outcome.findings += await at.cluster.damage()
             await at.cluster.down()
@@ -192,7 +205,8 @@ def _verify(folder: Path, outcome: DemoResult, tell: Tell) -> None:
     found = findings(directories)
     wrong = [f"{place}: {finding}" for place, told in found.items() for finding in told]
     outcome.findings += wrong
-    tell(f"inspect verify: {len(directories)} directories, " + ("fine" if not wrong else "FINDINGS"))
+    result = "found problems" if wrong else "found no damage and no lost write"
+    tell(f"Stopped the cluster, checked all {len(directories)} disks, and {result}.")
 
 
 class _Kill(str):
@@ -202,7 +216,7 @@ class _Kill(str):
 
 
 def _kill(peer: str, more: str) -> _Kill:
-    line = _Kill(f"kill -9 {peer}{more}")
+    line = _Kill(f"Killed {peer} with kill -9. {more}")
     line.peer = peer
     return line
 
@@ -272,6 +286,7 @@ async def spread(at: DemoRun) -> None:
         if await at.kv.put(f"k{number}", value_of(number), 0) != 1:
             raise DemoFailed(f"k{number} was not new")
     await check_gets(at)
+    at.tell(f"A client wrote {KEYS} keys and read them back.")
 
 
 async def choose(at: DemoRun) -> tuple[str, str]:
@@ -291,9 +306,10 @@ async def join_and_leave(at: DemoRun) -> None:
     moved = config.shards.count(2)  # group 1 had all
     if moved != len(config.shards) // 2:
         raise DemoFailed(f"group 2 owns {moved} of {len(config.shards)} shards after its join")
-    tell(f"group 2 has joined: {moved} shards moved")
+    when = "Then" if at.outcome.store == "kvsrv" else "While it was down,"
+    tell(f"{when} group 2 joined and took over {moved} shards (configuration {config.num}).")
     await check_gets(at)
-    tell(f"{KEYS} gets: every value there, every version 1")
+    tell(f"The client read all {KEYS} keys again. None was lost or changed.")
     await at.ctl.leave([1])
     began = time.monotonic()
     config = await at.ctl.query()
@@ -302,7 +318,7 @@ async def join_and_leave(at: DemoRun) -> None:
         raise DemoFailed("group 1 is still a member after it left")
     if at.outcome.query_seconds > QUERY_LIMIT_S:
         raise DemoFailed(f"the query took {at.outcome.query_seconds:.1f} s, at most {QUERY_LIMIT_S} s are allowed")
-    tell(f"group 1 has left; the query answered in {at.outcome.query_seconds * 1000:.1f} ms")
+    tell(f"Group 1 left, so group 2 has all {config.shards.count(2)} shards (configuration {config.num}).")
 
 
 async def _snapshot_and_change(at: DemoRun) -> None:
@@ -313,7 +329,7 @@ async def _snapshot_and_change(at: DemoRun) -> None:
         while (await at.ctl.status())["cleaned"] < num:
             await trio.sleep(0.01)
     await _same_state(at)
-    at.tell(f"the controllers write a snapshot with configuration {num - 1}; configuration {num} follows in their logs")
+    at.tell(f"The controllers saved a snapshot, and then logged configuration {num}, which moves no shard.")
 
 
 async def _raft_scenario(at: DemoRun) -> None:
@@ -321,24 +337,35 @@ async def _raft_scenario(at: DemoRun) -> None:
     victim, leader = await choose(at)
     ready = await Ready.now(at)
     await spread(at)
-    tell(f"{KEYS} puts, {KEYS} gets")
     async with _uncounted(at):
         await _snapshot_and_change(at)
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await cluster.kill(victim)
     outcome.killed = victim
-    tell(_kill(victim, ", which led the controllers" if victim == leader else ", a follower of the controllers"))
+    tell(
+        _kill(
+            victim,
+            "It was the controllers' leader." if victim == leader else "It was a controller, but not their leader.",
+        )
+    )
     await join_and_leave(at)
     await ready.until_now(at, last_count)
     await _recover(at, victim)
 
 
+async def _read_dead_disk(at: DemoRun) -> dict[str, Any]:
+    """Return what `inspect info` finds in the killed peer's directory, and make the copy that `at.copy_to` asks for."""
+    directory = at.cluster.folder / at.outcome.killed
+    if at.copy_to is not None:
+        await trio.to_thread.run_sync(list, ask("copy", directory, at.copy_to))
+    return await trio.to_thread.run_sync(peer_info, directory)
+
+
 async def _recover(at: DemoRun, victim: str) -> None:
     """Start the killed peer again. It must recover from its own disk, and is needed at once."""
     cluster, tell = at.cluster, at.tell
-    dead = await trio.to_thread.run_sync(peer_info, cluster.folder / victim)
+    dead = await _read_dead_disk(at)
     began = time.monotonic()
-    tell(f"starting {victim} again")
     await cluster.start(victim)
     said = await _recovered_event(cluster, victim)
     for key in ("last", "term", "applied", "config"):
@@ -348,17 +375,18 @@ async def _recover(at: DemoRun, victim: str) -> None:
     tell(at.outcome.recovery())
     await _same_state(at)
     at.outcome.recovery_seconds = time.monotonic() - began
-    tell("caught up: all controller peers have the same state hash at the same applied position")
     num = (await at.ctl.query()).num
-    others = [n for n in cluster.running(0) if n != victim]
-    for other in others[: (at.outcome.peers - 1) // 2]:
+    tell(f"{victim} caught up to configuration {num}, and now has the same state as the other controllers.")
+    others = [n for n in cluster.running(0) if n != victim][: (at.outcome.peers - 1) // 2]
+    for other in others:
         await cluster.kill(other)
-        tell(_kill(other, f": now {victim} is needed for the quorum"))
+        needed = f", so there is no majority without {victim}" if other == others[-1] else ""
+        tell(_kill(other, f"{len(cluster.running(0))} of {at.outcome.peers} controllers are left{needed}."))
     await at.ctl.query(deadline_s=20)
     if await at.ctl.join({1: list(cluster.addresses(1).values())}) != num + 1:
         raise DemoFailed("the change after the recovery is not the next configuration")
     await check_gets_uncounted(at)
-    tell("a query and a change succeed with it")
+    tell(f"The cluster still works: group 1 joined again (configuration {num + 1}), and all {KEYS} keys are there.")
     at.outcome.recovered = True
 
 
@@ -406,26 +434,28 @@ async def _kvsrv_scenario(at: DemoRun) -> None:
     (victim,) = cluster.addresses(0)
     ready = await Ready.now(at)
     await spread(at)
-    tell(f"{KEYS} puts, {KEYS} gets")
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await cluster.kill(victim)
     outcome.killed = victim
-    dead = await trio.to_thread.run_sync(peer_info, cluster.folder / victim)
-    tell(_kill(victim, ": the only config store; the join waits"))
+    tell(_kill(victim, "It was the only controller, so the next change has to wait for its restart."))
+    restart_at = trio.current_time() + KVSRV_DOWN_S
 
     async def come_back() -> None:
-        await trio.sleep(KVSRV_DOWN_S)
+        dead = await _read_dead_disk(at)
+        await trio.sleep_until(restart_at)
         restarted = time.monotonic()
         await cluster.start(victim)
         outcome.recovery_seconds = time.monotonic() - restarted
-        tell(f"{victim} is back from its disk")
+        said = await _recovered_event(cluster, victim)
+        if said["config"] != dead["config"]:
+            raise DemoFailed(
+                f"{victim} recovered configuration {said['config']}, its dead directory had {dead['config']}"
+            )
+        note_recovery(outcome, dead)
+        tell(outcome.recovery())
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(come_back)
         await join_and_leave(at)
     await ready.until_now(at, last_count)
-    said = await _recovered_event(cluster, victim)
-    if said["config"] != dead["config"]:
-        raise DemoFailed(f"{victim} recovered configuration {said['config']}, its dead directory had {dead['config']}")
-    note_recovery(outcome, dead)
     outcome.recovered = True

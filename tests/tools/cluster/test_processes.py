@@ -62,9 +62,10 @@ async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: s
     assert outcome.recovered and outcome.ops == 120
     assert outcome.recovered_config == (1 if store == "kvsrv" else 2)  # its own: the others are two further
     assert store == "kvsrv" or outcome.snapshot_index > 0
+    assert sum("no majority without" in line for _, line in told) == (store == "kvraft")  # only after the last kill
     write_page(tmp_path / "run.html", tmp_path / "c", told)
     html = (tmp_path / "run.html").read_text(encoding="utf-8")
-    kills = [clock(time_ms) for time_ms, line in told if line.startswith("kill -9")]
+    kills = [clock(time_ms) for time_ms, line in told if line.startswith("Killed ")]
     assert ">Passed<" in html and re.findall(r"<td>([^<]*)</td>(?:<td>[^<]*</td>){3}<td>is killed", html) == kills != []
     page = Seen((tmp_path / "run.html").read_text())
     assert [span.text for span in page.spans if span.lane == "step"] == [
