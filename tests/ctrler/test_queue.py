@@ -8,7 +8,7 @@ import trio
 
 from shardkv.codes import Code, error
 from shardkv.config import MAX_SERVERS
-from shardkv.ctrler.api import METHODS, Control, Repair
+from shardkv.ctrler.api import Control, Repair
 from shardkv.ctrler.config_store import CURRENT, TOKENS
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
 from shardkv.ctrler.repairs import RECOVERY, REPAIRS
@@ -18,85 +18,18 @@ from shardkv.ctrler.service import (
     REPEATS_MAX,
     SERVING_MAX,
     WANTED_S,
-    ControllerService,
     configuration,
 )
-from shardkv.peer.calls import Checker
 from shardkv.protocol import DeleteShard, Freeze, Identify, Install, Method, Put
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
 from tests.ctrler.fakes import on_fakes, peers
+from tests.ctrler.served import blocked, started
 
 ELSEWHERE = error(Code.NOT_LEADER, 1, None)
 NO = error(Code.REFUSED, "no")
-
-
-class Request:
-    """`body` is None until it has its reply."""
-
-    def __init__(self, method, args, role):
-        self.method, self.args, self.role, self.token = method, list(args), role, role.name.encode()
-        self.body, self.gone, self.resting = None, False, False
-
-    def rest(self, *, resting):
-        self.resting = resting
-
-    def reply(self, body):
-        assert self.body is None
-        self.body = body
-
-
-class Peer:
-    """A controller that runs."""
-
-    def __init__(self, rig, **options):
-        self.events = []
-        self.service = ControllerService(
-            rig.solo,
-            rig.solo.box.machine,
-            rig.group_of,
-            lambda leader: error(Code.NOT_LEADER, leader, None),
-            nonce=b"peer",
-            shards=rig.shards,
-            wall_ms=lambda: 7,
-            level=rig.solo,
-            on_event=self.events.append,
-            **options,
-        )
-        rig.nursery.start_soon(self.service.run)
-
-    def send(self, method, *args, role=Role.ADMIN):
-        request = Request(method, args, role)
-        Checker(self.service.on_request, METHODS).on_requests([request])
-        return request
-
-    async def ask(self, method, *args):
-        """The reply, if it comes at once."""
-        request = self.send(method, *args)
-        await trio.sleep(0.1)
-        return request.body
-
-    async def status(self):
-        return (await self.ask(Control.STATUS))[1]
-
-
-async def started(rig, *gids, **options):
-    if gids:
-        await rig.cluster(*gids)
-    peer = Peer(rig, **options)
-    await trio.sleep(0.1)
-    return peer
-
-
-async def blocked(rig):
-    """Change 2 waits for group 3. Returns the controller and that request."""
-    peer = await started(rig, 1, 2)
-    rig[3].down = True
-    join = peer.send(Control.JOIN, b"join", [[3, ["at-3"]]])
-    await trio.sleep(1)
-    return peer, join
 
 
 # --- the queue -------------------------------------------------------------------------------------------------------
