@@ -10,7 +10,9 @@ work, so nothing breaks if two controllers work at the same time.
 The usual change (a join, a leave or a move), in the order of its calls:
 
     api             the requests, and `ControllerClient`
-    service         the leader's queue of changes, and the process of a controller
+    request_types   a named tuple for each request
+    service         answers the requests, and runs the process of a controller
+    change_queue    the changes that wait for their turn, without I/O
     controller      the five steps: post, move, record, put in force, clean up. Begin to read here
     attempt         moves all shards of a change: a usual, a first or a cancelled one, or a repair
     moves           one shard: it is copied, created empty, or taken back

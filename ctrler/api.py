@@ -43,11 +43,11 @@ time, the change is dropped.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import IntEnum, StrEnum
 from random import Random, SystemRandom
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 import trio
 
@@ -61,10 +61,40 @@ from shardkv.client.router import STANDING as STANDING_METHOD
 from shardkv.client.router import TOKENS as TOKENS_METHOD
 from shardkv.codes import Code
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, ShardConfig
+from shardkv.ctrler.request_types import (
+    Addresses,
+    CancelChange,
+    ChangeRequest,
+    DirectRequest,
+    ForgetGroup,
+    GetHistory,
+    GetOverview,
+    GetRequestState,
+    GetStanding,
+    GetStatus,
+    GrantToken,
+    Init,
+    Join,
+    Leave,
+    ListRepairs,
+    ListTokens,
+    MoveShard,
+    PassOn,
+    Query,
+    RebuildConfig,
+    Recover,
+    RecoveryOrder,
+    RecoveryRequest,
+    ReportAddresses,
+    ReportMembers,
+    RetireGroups,
+    Upgrade,
+    WithdrawToken,
+)
 from shardkv.errors import Maybe, NoKey, Refused
 from shardkv.limits import checked_int, checked_level, checked_shard
 from shardkv.methods import METHODS as GROUP_METHODS
-from shardkv.methods import Methods, Row, Way, each, ignored, list_of, typed
+from shardkv.methods import Arguments, Methods, Row, Way, each, ignored, list_of, typed
 from shardkv.peer.tokens import Grant, checked_grant, grants_of
 from shardkv.protocol import Method, number, optional
 from shardkv.raftlog.codec import CodecError, array, shown
@@ -167,9 +197,6 @@ def checked_names(value: Any) -> dict[str, str]:
     return value
 
 
-Addresses = Mapping[int, Mapping[str, str]]
-"""{gid: {peer name: address}}."""
-
 TEXT_MAX = 2000
 """The most characters of what the history says about a repair."""
 
@@ -183,39 +210,6 @@ class Repair(NamedTuple):
     num: int
     lost: tuple[int, ...]
     text: str
-
-
-class RecoveryOrder(NamedTuple):
-    """What an operator asks of a recovery. The shards of the `lost` groups go to `new_groups`, or without any to the other
-    members. `highest` is the highest number of a change in the old copies. `held` is {shard: group} for each shard whose
-    last copy is at a member already."""
-
-    lost: Sequence[int]
-    new_groups: Addresses
-    highest: int
-    held: Mapping[int, int]
-    text: str
-
-
-class RecoveryRequest(NamedTuple):
-    """What `shardkv recover` was asked for. `id` is the request id of its change. `sources` has a digest of the contents and
-    a name for each copy, and `empty` says whether shards without a copy begin empty."""
-
-    id: bytes
-    lost: tuple[int, ...]
-    targets: tuple[int, ...]
-    sources: tuple[tuple[bytes, str], ...]
-    empty: bool
-
-    def same(self, other: RecoveryRequest) -> bool:
-        """Whether both ask for the same. Ids and names do not count."""
-        ours, theirs = ((one.lost, one.targets, list(dict(one.sources)), one.empty) for one in (self, other))
-        return ours == theirs
-
-    def __str__(self) -> str:
-        names = " and ".join([*(name for _, name in self.sources), *["--empty"] * self.empty])
-        lost, targets = (" and ".join(map(str, gids)) for gids in (self.lost, self.targets))
-        return f"recovery of group {lost} from {names}" + f" to group {targets}" * bool(targets)
 
 
 class RecordedRecovery(NamedTuple):
@@ -264,7 +258,7 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
 
 
 def _retirement(args: list[Any]) -> list[Any]:
-    """The groups, the moves that have arrived, and a `RecoveryRequest` or None."""
+    """Check the arguments of RETIRE, and return the fields of `RetireGroups`. Earlier releases send only the first two."""
     gids, arrived, *asked = array(args, 3 if args[2:] else 2)
     return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
 
@@ -282,7 +276,7 @@ def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
 
 
 def _recovery(args: list[Any]) -> list[Any]:
-    """The request, and a `RecoveryOrder`."""
+    """Check the arguments of RECOVER, and return the fields of `Recover`: the request id and a `RecoveryOrder`."""
     request, lost, peers, highest, held, text = array(args, 6)
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in (array(pair, 2) for pair in array(held))}
     highest = checked_int(highest, 0, MAX_NUM, "a number")
@@ -310,6 +304,13 @@ def _token_name(value: Any) -> str:
     return value
 
 
+def _row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: Arguments) -> Row:
+    """Make the row of `METHODS` for one kind of request, which needs at least this `role`. `fields` checks the arguments that
+    arrive. The row makes a named tuple of type `kind` from them, and the service gets that tuple as its only argument."""
+    way = Way.CHANGE if kind in get_args(ChangeRequest) else Way.CONTROL
+    return Row(role, way, lambda args: [kind(*fields(args))])
+
+
 _CONFIG = number(0, 1 << 48, "a configuration")
 _PEER = number(0, MAX_GID, "a peer")
 
@@ -319,29 +320,29 @@ METHODS: Methods = {
         method: row if row.way in (Way.PEER, Way.MEMBERS) else row._replace(role=Role.PEER)
         for method, row in GROUP_METHODS.items()
     },
-    Control.QUERY: Row(Role.READ, Way.CONTROL, each(optional(_CONFIG))),
-    Control.STATUS: Row(Role.READ, Way.CONTROL, each()),
-    Control.HISTORY: Row(Role.READ, Way.CONTROL, each(_CONFIG, optional(_CONFIG))),
-    Control.REQUEST: Row(Role.READ, Way.CONTROL, each(checked_request)),
-    Control.REPAIRS: Row(Role.READ, Way.CONTROL, ignored),
-    Control.OVERVIEW: Row(Role.READ, Way.CONTROL, each()),
-    Control.CANCEL: Row(Role.ADMIN, Way.CONTROL, each(_to_cancel, lambda accept_loss: accept_loss is True)),
-    Control.FORGET: Row(Role.ADMIN, Way.CONTROL, each(checked_gid)),
-    Control.TOKENS: Row(Role.ADMIN, Way.CONTROL, ignored),
-    Control.GRANT: Row(Role.ADMIN, Way.CONTROL, lambda args: [checked_grant([*array(args, 3), 0])]),
-    Control.WITHDRAW: Row(Role.ADMIN, Way.CONTROL, each(_token_name)),
-    Control.RETIRE: Row(Role.ADMIN, Way.CONTROL, _retirement),
-    Control.PASS_ON: Row(Role.ADMIN, Way.CONTROL, each(checked_gid, typed(bytes, "a command"))),
-    Control.REPORT: Row(Role.PEER, Way.CONTROL, each(checked_gid, checked_names)),
-    Control.MEMBERS: Row(Role.PEER, Way.CONTROL, each(checked_gid, checked_names, list_of(_PEER), _PEER)),
-    Control.STANDING: Row(Role.PEER, Way.CONTROL, _standing),
-    Control.INIT: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_groups)),
-    Control.JOIN: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_groups)),
-    Control.LEAVE: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_gids)),
-    Control.MOVE: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_shard, checked_gid)),
-    Control.UPGRADE: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_level)),
-    Control.REBUILD: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_peers, list_of(checked_gid))),
-    Control.RECOVER: Row(Role.ADMIN, Way.CHANGE, _recovery),
+    Control.QUERY: _row(Role.READ, Query, each(optional(_CONFIG))),
+    Control.STATUS: _row(Role.READ, GetStatus, each()),
+    Control.HISTORY: _row(Role.READ, GetHistory, each(_CONFIG, optional(_CONFIG))),
+    Control.REQUEST: _row(Role.READ, GetRequestState, each(checked_request)),
+    Control.REPAIRS: _row(Role.READ, ListRepairs, ignored),
+    Control.OVERVIEW: _row(Role.READ, GetOverview, each()),
+    Control.CANCEL: _row(Role.ADMIN, CancelChange, each(_to_cancel, lambda accept_loss: accept_loss is True)),
+    Control.FORGET: _row(Role.ADMIN, ForgetGroup, each(checked_gid)),
+    Control.TOKENS: _row(Role.ADMIN, ListTokens, ignored),
+    Control.GRANT: _row(Role.ADMIN, GrantToken, lambda args: [checked_grant([*array(args, 3), 0])]),
+    Control.WITHDRAW: _row(Role.ADMIN, WithdrawToken, each(_token_name)),
+    Control.RETIRE: _row(Role.ADMIN, RetireGroups, _retirement),
+    Control.PASS_ON: _row(Role.ADMIN, PassOn, each(checked_gid, typed(bytes, "a command"))),
+    Control.REPORT: _row(Role.PEER, ReportAddresses, each(checked_gid, checked_names)),
+    Control.MEMBERS: _row(Role.PEER, ReportMembers, each(checked_gid, checked_names, list_of(_PEER), _PEER)),
+    Control.STANDING: _row(Role.PEER, GetStanding, _standing),
+    Control.INIT: _row(Role.ADMIN, Init, each(checked_request, checked_groups)),
+    Control.JOIN: _row(Role.ADMIN, Join, each(checked_request, checked_groups)),
+    Control.LEAVE: _row(Role.ADMIN, Leave, each(checked_request, checked_gids)),
+    Control.MOVE: _row(Role.ADMIN, MoveShard, each(checked_request, checked_shard, checked_gid)),
+    Control.UPGRADE: _row(Role.ADMIN, Upgrade, each(checked_request, checked_level)),
+    Control.REBUILD: _row(Role.ADMIN, RebuildConfig, each(checked_request, checked_peers, list_of(checked_gid))),
+    Control.RECOVER: _row(Role.ADMIN, Recover, _recovery),
 }
 """The calls that a peer of group 0 answers (`shardkv.methods`)."""
 

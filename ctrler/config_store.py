@@ -31,7 +31,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import IntEnum
 from functools import lru_cache
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, assert_never
 
 import trio
 
@@ -315,6 +315,8 @@ class LocalStore:
                 raise Maybe(why)
             case NotLeader() | NotTaken():
                 raise Unavailable("this peer does not lead, or cannot accept the write now")
+            case _:
+                assert_never(found)
 
 
 class _Answer:

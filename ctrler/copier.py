@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from itertools import count
+from typing import assert_never
 
 import trio
 
@@ -72,8 +73,10 @@ class Copier:
                     trouble = f"shard {calls.shard} was copied {copy.refusals} times and not installed: {copy.trouble}"
                     await calls.pause(copy.pause_s, trouble)
                 _target_is_at(copy, await calls.probe())
+            case Action.DONE:
+                raise AssertionError("the copy has ended")
             case _:
-                raise AssertionError(f"nothing to do for {copy.action}")
+                assert_never(copy.action)
 
     async def _reserve(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
         calls.waits_for_no_group()

@@ -21,7 +21,7 @@ import trio
 
 from shardkv.codes import Code
 from shardkv.config import NOBODY, ShardConfig
-from shardkv.ctrler.api import Addresses, Repair
+from shardkv.ctrler.api import Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.fan_out import for_all, in_turns, with_each
@@ -29,6 +29,7 @@ from shardkv.ctrler.first_change import DUE_TEXT
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
 from shardkv.ctrler.refusals import silent_text
 from shardkv.ctrler.repairs import GAP, REBUILD
+from shardkv.ctrler.request_types import Addresses
 from shardkv.ctrler.upgrade import raise_cluster, raise_group
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State

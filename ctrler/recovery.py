@@ -18,12 +18,13 @@ from typing import Any
 
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import RecordedRecovery, RecoveryOrder, RecoveryRequest, Repair
+from shardkv.ctrler.api import RecordedRecovery, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
 from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, need_level
 from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
+from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.upgrade import raise_group
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State

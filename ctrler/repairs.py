@@ -20,16 +20,10 @@ from typing import NamedTuple
 
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import (
-    RecoveryRequest,
-    Repair,
-    checked_gid,
-    checked_moves,
-    checked_recovery_request,
-    checked_repair,
-)
+from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_recovery_request, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
+from shardkv.ctrler.request_types import RecoveryRequest
 from shardkv.errors import Refused
 from shardkv.limits import checked_int
 from shardkv.protocol import MAX_EPOCH, RaiseFloor, encode_command

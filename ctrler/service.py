@@ -16,16 +16,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
-from typing import Any
+from typing import Any, assert_never
 
 import trio
 
 from shardkv.client.controller_caller import digest_of
-from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
+from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Routing, encode_routing
 from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SERVERS, ShardConfig
-from shardkv.ctrler.api import METHODS, Control, RequestState
+from shardkv.ctrler.api import METHODS, RequestState
+from shardkv.ctrler.change_queue import ChangeQueue, QueuedChange, QueueFull
 from shardkv.ctrler.config_store import (
     CURRENT,
     NEXT,
@@ -49,6 +50,33 @@ from shardkv.ctrler.rebuild import Rebuild
 from shardkv.ctrler.recovery import pass_on, recorded, recover, retire
 from shardkv.ctrler.refusals import CANCELLED_EARLY
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
+from shardkv.ctrler.request_types import (
+    CancelChange,
+    ChangeRequest,
+    DirectRequest,
+    ForgetGroup,
+    GetHistory,
+    GetOverview,
+    GetRequestState,
+    GetStanding,
+    GetStatus,
+    GrantToken,
+    Init,
+    Join,
+    Leave,
+    ListRepairs,
+    ListTokens,
+    MoveShard,
+    PassOn,
+    Query,
+    RebuildConfig,
+    Recover,
+    ReportAddresses,
+    ReportMembers,
+    RetireGroups,
+    Upgrade,
+    WithdrawToken,
+)
 from shardkv.ctrler.start_config import config_after
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
@@ -56,8 +84,7 @@ from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.failures import Log, contain
 from shardkv.limits import MAX_PAGE_BYTES, checked_int
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
-from shardkv.methods import Way
-from shardkv.peer.calls import Call
+from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.host import host
 from shardkv.peer.kvsrv_replica import KvsrvReplica, create_kvsrv
@@ -78,8 +105,6 @@ from shardkv.raftlog.types import LogId
 from shardkv.replies import OK_FIELDS, decode_reply, number_of, reason_of, versioned_of
 from shardkv.store.engine import ReadTxn
 
-# --- the queue -------------------------------------------------------------------------------------------------------
-
 CLEAN_S = 2.0
 """How often an unfinished cleanup is tried again."""
 CLEAN_MAX_S = 10.0
@@ -88,50 +113,9 @@ IDLE_S = 10.0
 """How often a leader without work looks for a change that another controller may have left."""
 SERVING_MAX = 16
 """How many questions of one program, for example for the history, are answered at the same time."""
-QUEUE_MAX = 256
-"""The most changes in the queue."""
-WANTED_S = 2 * ATTEMPT_MAX_S
-"""A queued change is dropped if nobody asked for it for this long. A client that still wants it asks again sooner."""
-
-
-REPEATS_MAX = 64
-"""The most requests for one change that wait for its reply. If there are more, the oldest is answered with MAYBE."""
 
 REPLACED = "another controller leads now; ask again"
 _FINISH, _CLEAN, _IDENTIFY = "finish a change", "clean up", "give identities"
-
-
-class QueuedChange:
-    """A change, and all requests that asked for it. They rest while they wait: otherwise they would use up what their
-    token may have unanswered, and the operator could neither ask about the change nor cancel it."""
-
-    def __init__(self, request: Call) -> None:
-        self.requests: list[Call] = []
-        self.add(request)
-
-    def add(self, request: Call) -> None:
-        """The change was asked for again."""
-        request.rest(resting=True)
-        self.requests.append(request)
-        if len(self.requests) > REPEATS_MAX:
-            self.requests.pop(0).reply(error(Code.MAYBE, "it was asked for again since"))
-        self._asked_at = trio.current_time()
-
-    def same(self, request: Call) -> bool:
-        """Whether the request asks for this change."""
-        first = self.requests[0]
-        if first.method == request.method == Control.RECOVER and request.args[0]:  # a rerun's order has a later time
-            return bool(first.args[0] == request.args[0])
-        return bool(request.args[0]) and first.args == request.args and first.method == request.method
-
-    def wanted(self) -> bool:
-        """Whether somebody still waits for it."""
-        return trio.current_time() - self._asked_at < WANTED_S and not all(r.request.gone for r in self.requests)
-
-    def reply(self, body: list[Any]) -> None:
-        """Reply to everybody who asked."""
-        for request in self.requests:
-            request.reply(body)
 
 
 def _record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
@@ -204,10 +188,7 @@ class ControllerService:
         self._level = level
         self._to_leader = not_leader
         self._wall_ms, self._on_event, self._log = wall_ms, on_event, log
-        self._queue: list[QueuedChange] = []
-        self._running: QueuedChange | None = None
-        self._cancelled: list[QueuedChange] = []
-        """Changes that were cancelled before they began, while this is being recorded."""
+        self._queue: ChangeQueue[Call] = ChangeQueue(is_gone=lambda call: call.request.gone)
         self._wake = trio.Event()
         self._reported = trio.Event()
         """A group has reported its addresses while a change runs."""
@@ -224,29 +205,39 @@ class ControllerService:
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    def on_request(self, request: Call) -> None:
-        """Take a call of the controllers."""
-        method, sender = request.method, request.request
-        if method == Control.QUERY and request.args == [None]:
-            self._query(request)
-        elif method == Control.TOKENS and self._knows_store:
+    def on_request(self, call: Call) -> None:
+        """Take a call to one of the controllers' methods, whose only argument is a tuple of `shardkv.ctrler.request_types`.
+        The reply is sent at once, or later by another task. Any other call is refused as an unknown method."""
+        match call.args:
+            case [request] if isinstance(request, ChangeRequest):
+                self._enqueue(request, call)
+            case [request] if isinstance(request, DirectRequest):
+                self._take_direct(request, call)
+            case _:
+                refuse_unknown(call)
+
+    def _take_direct(self, request: DirectRequest, call: Call) -> None:
+        """Handle a request that does not wait in the queue. The most frequent ones are answered from this peer's own state.
+        Each other request gets a task, if this peer leads."""
+        sender = call.request
+        if isinstance(request, Query) and request.num is None:
+            self._query(call)
+        elif isinstance(request, ListTokens) and self._knows_store:
             # Every peer asks for them every two seconds. If a majority had to confirm each of these reads, the
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
-            request.read(self.group, self._tokens, request.reply, anywhere=True)
-        elif method == Control.STANDING and (self._knows_store or self._is_retired(request.args[0])):
-            request.read(self.group, partial(self._standing, *request.args), request.reply, anywhere=True)
-        elif method == Control.STANDING and isinstance(self.group, Node) and not self.group.is_leader():
+            call.read(self.group, self._tokens, call.reply, anywhere=True)
+        elif isinstance(request, GetStanding) and (self._knows_store or self._is_retired(request.gid)):
+            call.read(self.group, partial(self._standing, request), call.reply, anywhere=True)
+        elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
             # Every peer asks the followers, too. `Node.leader` would end the group's idle time for each of them.
-            request.reply(self._not_leader(self.group.core.state.leader))
-        elif request.row.way is Way.CHANGE:
-            self._enqueue(request)
+            call.reply(self._not_leader(self.group.core.state.leader))
         elif self._tasks is None or not self.group.is_leader():
-            request.reply(self._not_leader(self.group.leader()))
+            call.reply(self._not_leader(self.group.leader()))
         elif sender.role < Role.ADMIN and self._serving[sender.token] >= SERVING_MAX:
-            request.reply(error(Code.LATER))
+            call.reply(error(Code.LATER))
         else:
             self._serving[sender.token] += 1
-            request.start(self._tasks, self._serve, request)
+            call.start(self._tasks, self._serve, request, call)
 
     def _not_leader(self, leader: int | None) -> list[Any]:
         """With the epoch, if there is one: see `shardkv.client.controller_caller`."""
@@ -258,16 +249,18 @@ class ControllerService:
             return gid in self._repairs(self.group.view).retired
         return False
 
-    def _query(self, request: Call) -> None:
-        def answer(found: Any) -> None:
-            if isinstance(found, NotLeader):
-                request.reply(self._not_leader(found.leader))
-            elif isinstance(found, Unknown):
-                request.reply(self._not_leader(None))
-            else:
-                request.reply(found)
+    def _query(self, call: Call) -> None:
+        """Answer a request for the current configuration, once a majority has confirmed that this peer still leads."""
 
-        request.read(self.group, self._routing, answer, caller=request.request)
+        def answer(result: Any) -> None:
+            if isinstance(result, NotLeader):
+                call.reply(self._not_leader(result.leader))
+            elif isinstance(result, Unknown):
+                call.reply(self._not_leader(None))
+            else:
+                call.reply(result)
+
+        call.read(self.group, self._routing, answer, caller=call.request)
 
     def _routing(self, view: ReadTxn) -> list[Any]:
         try:
@@ -296,10 +289,11 @@ class ControllerService:
         """See `shardkv.peer.host.Service`."""
         return "; ".join(f"it cannot {work}: {why}" for work, why in self._bugs.items())
 
-    def _standing(self, gid: int, names: dict[str, str] | None, view: ReadTxn) -> list[Any]:
+    def _standing(self, request: GetStanding, view: ReadTxn) -> list[Any]:
         """The reply to STANDING. It is never BAD_REQUEST, by which peers know the controllers of earlier releases."""
-        if names is not None:
-            known = [*self._heard.get(gid, {}).items(), *names.items()]
+        gid = request.gid
+        if request.addresses is not None:
+            known = [*self._heard.get(gid, {}).items(), *request.addresses.items()]
             self._heard[gid] = dict(known[-MAX_SERVERS:]) if len(dict(known)) > MAX_SERVERS else dict(known)
         try:
             current, tokens = (_record(self.machine, view, key) for key in (CURRENT, TOKENS))
@@ -310,64 +304,81 @@ class ControllerService:
         digest = [digest_of(self._replica.controllers())] if self._replica and self._replica.hears_all() else []
         return [int(Code.OK), repairs.epoch if num else 0, num, gid in repairs.retired, grants, *digest]
 
-    def _enqueue(self, request: Call) -> None:
+    def _enqueue(self, request: ChangeRequest, call: Call) -> None:
+        """Put a request for a change into the queue, if this peer leads. The reply follows when the change has ended."""
         if not self.group.is_leader():
-            request.reply(self._not_leader(self.group.leader()))
-        elif (known := next((w for w in self._known() if w.same(request)), None)) is not None:
-            known.add(request)
-        elif len(self._queue) >= QUEUE_MAX:
-            request.reply(error(Code.MAYBE, "too many changes wait; ask again"))  # a repeat may find room
-        else:
-            self._queue.append(QueuedChange(request))
+            call.reply(self._not_leader(self.group.leader()))
+            return
+        try:
+            added = self._queue.add(request, call, trio.current_time())
+        except QueueFull:
+            call.reply(error(Code.MAYBE, "too many changes wait; ask again"))  # a repeat may find room
+            return
+        # A token may have only so many unanswered calls, and resting calls do not count. Otherwise the repeats would use up
+        # that limit, and the operator could neither ask about the change nor cancel it.
+        call.rest(resting=True)
+        if added.displaced is not None:
+            added.displaced.reply(error(Code.MAYBE, "it was asked for again since"))
+        if added.is_new:
             self._wake.set()
 
-    def _known(self) -> list[QueuedChange]:
-        """The changes that have no reply yet."""
-        return [*([] if self._running is None else [self._running]), *self._cancelled, *self._queue]
+    def _finish_queued(self, queued: QueuedChange[Call], reply: list[Any]) -> None:
+        """Remove a change that was running or being cancelled from the queue, and send `reply` to all calls for it."""
+        self._queue.finish(queued)
+        for call in queued.calls:
+            call.reply(reply)
 
-    async def _serve(self, request: Call) -> None:
+    async def _serve(self, request: DirectRequest, call: Call) -> None:
         """Answer a request that is not a change, also while a change runs. It gets a reply even if this peer stops leading:
         an unanswered request counts against its token for as long as its connection lasts."""
         reply = error(Code.MAYBE, REPLACED)
         try:
-            reply = await self._guarded(partial(self._answer, request), request)
+            reply = await self._guarded(partial(self._answer, request), call)
         finally:
-            request.reply(reply)
-            self._serving[request.request.token] -= 1
+            call.reply(reply)
+            self._serving[call.request.token] -= 1
 
-    async def _answer(self, request: Call) -> list[Any]:
-        args = request.args
-        match request.method:
-            case Control.QUERY:
-                return [int(Code.OK), *encode_routing(await self.controller.query(*args))]
-            case Control.STATUS:
+    async def _answer(self, request: DirectRequest) -> list[Any]:
+        """Do what a request outside the queue asks for, and return its reply. `_guarded` turns exceptions into replies."""
+        controller = self.controller
+        match request:
+            case Query(num):
+                return [int(Code.OK), *encode_routing(await controller.query(num))]
+            case GetStatus():
                 return [int(Code.OK), await self._status()]
-            case Control.HISTORY:
-                pasts = await self.controller.history(*args)
+            case GetHistory(first, last):
+                pasts = await controller.history(first, last)
                 rows = [[p.config.num, p.config.to_json(), p.request, p.begun_ms, p.in_force_ms] for p in pasts]
                 return [int(Code.OK), rows]
-            case Control.CANCEL:
-                return [int(Code.OK), await self._cancel(*args)]
-            case Control.REQUEST:
-                return [int(Code.OK), *await self._asked(*args)]
-            case Control.TOKENS:
-                return [int(Code.OK), [list(grant) for grant in await read_tokens(self.controller)]]
-            case Control.GRANT:
-                await change_tokens(self.controller, partial(_grant, args[0]._replace(made_ms=self._wall_ms())))
-            case Control.WITHDRAW:
-                await change_tokens(self.controller, partial(_withdraw, *args))
-            case Control.FORGET:
-                await self.controller.cleaner.forget(*args)
-            case Control.MEMBERS:
-                await self._take_members(*args)
-            case Control.REPORT:
-                return await self._take_report(*args)
-            case Control.PASS_ON:
-                return await pass_on(self.controller, *args)
-            case Control.RETIRE:
-                await retire(self.controller, args[0], args[1], args[2], self._level.committed())
+            case CancelChange(change, accept_loss):
+                return [int(Code.OK), await self._cancel(change, accept_loss)]
+            case GetRequestState(request_id):
+                return [int(Code.OK), *await self._request_state(request_id)]
+            case ListTokens():
+                return [int(Code.OK), [list(grant) for grant in await read_tokens(controller)]]
+            case GrantToken(grant):
+                await change_tokens(controller, partial(_grant, grant._replace(made_ms=self._wall_ms())))
+            case WithdrawToken(name):
+                await change_tokens(controller, partial(_withdraw, name))
+            case ForgetGroup(gid):
+                await controller.cleaner.forget(gid)
+            case ReportMembers():
+                await self._take_members(request)
+            case ReportAddresses(gid, addresses):
+                return await self._take_report(gid, addresses)
+            case PassOn(gid, command):
+                return await pass_on(controller, gid, command)
+            case RetireGroups(gids, arrived, recovery):
+                await retire(controller, gids, arrived, recovery, self._level.committed())
+            case GetStanding():
+                await controller.read_state()  # after this read, the peer's own state is up to date
+                return self._standing(request, self.group.view)
+            case GetOverview():
+                return await self._overview()
+            case ListRepairs():
+                return await self._posted_repairs()
             case _:
-                return await self._answer_about_repairs(request.method, args)
+                assert_never(request)
         return [int(Code.OK)]
 
     async def _take_report(self, gid: int, names: dict[str, str]) -> list[Any]:
@@ -385,28 +396,31 @@ class ControllerService:
         self._wake.set()
         return [int(Code.OK)]
 
-    async def _take_members(self, gid: int, names: dict[str, str], members: list[int], below: int) -> None:
-        """Leaders repeat their reports. If one has no news, it must not wake idle controllers."""
-        await self.controller.directory.report(
-            gid, names, newest=not self._knows_store, removed=lambda peer: peer < below and peer not in members
-        )
+    async def _take_members(self, report: ReportMembers) -> None:
+        """Store the addresses that a group's leader reports, and forget those of removed peers. Leaders repeat their reports,
+        so a report is compared with this peer's own state: one without news must not wake idle controllers."""
 
-    async def _answer_about_repairs(self, method: int, args: list[Any]) -> list[Any]:
-        state = await self.controller.read_state()  # after this read, the peer's own state has everything
-        if method == Control.STANDING:
-            return self._standing(args[0], args[1], self.group.view)
-        if method == Control.OVERVIEW:
-            due, nameless = await self.controller.due(), await self.controller.directory.nameless()
-            source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if due else ""
-            peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
-            if not state.current.num and not peers:
-                peers = [list(item) for item in sorted(self._heard.items())]
-            return [int(Code.OK), due, source, peers, nameless]
+        def was_removed(peer: int) -> bool:
+            return peer < report.next_peer and peer not in report.members
+
+        directory = self.controller.directory
+        await directory.report(report.gid, report.addresses, newest=not self._knows_store, removed=was_removed)
+
+    async def _overview(self) -> list[Any]:
+        """Return the reply to OVERVIEW, whose fields `shardkv.ctrler.api.Overview` describes."""
+        state = await self.controller.read_state()  # after this read, the peer's own state is up to date
+        due, nameless = await self.controller.due(), await self.controller.directory.nameless()
+        source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if due else ""
+        peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
+        if not state.current.num and not peers:
+            peers = [list(item) for item in sorted(self._heard.items())]
+        return [int(Code.OK), due, source, peers, nameless]
+
+    async def _posted_repairs(self) -> list[Any]:
+        """Return the reply to REPAIRS: the rebuilds and recoveries that run or have ended, and the retired groups."""
+        state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         posted = self.controller.repairs().until((state.running.config if state.running else state.current).num)
-        return [int(Code.OK), [list(one) for one in posted.made], sorted(posted.retired)]
-
-    def _waits(self, wanted: bytes) -> QueuedChange | None:
-        return next((waiting for waiting in self._queue if waiting.requests[0].args[0] == wanted), None)
+        return [int(Code.OK), [list(repair) for repair in posted.made], sorted(posted.retired)]
 
     async def _cancel(self, wanted: int | bytes, accept_loss: bool) -> int:
         """Cancel the change with this number, or of this request. A repeat has the same answer, and no further effect."""
@@ -423,43 +437,43 @@ class ControllerService:
             await self.controller.cancel(Cancel.ACCEPT_LOSS if accept_loss else Cancel.YES, num=num)
         return num
 
-    async def _cancel_request(self, wanted: bytes) -> int:
-        """Cancel a change that does not run."""
-        outcome = await self.controller.outcome_of(wanted)
+    async def _cancel_request(self, request_id: bytes) -> int:
+        """Cancel the change of a request that is not the running change. Returns 0 if the change had not begun, and its
+        number if it has ended already. Raises `Refused` for an unknown request, and `Maybe` if the client must ask again."""
+        outcome = await self.controller.outcome_of(request_id)
         if outcome is not None:
             return outcome.num
-        if (waiting := self._waits(wanted)) is not None:
-            await self._refuse(waiting)
+        if (queued := self._queue.find_waiting(request_id)) is not None:
+            await self._cancel_waiting(queued)
             return 0
-        if any(known.requests[0].args[0] == wanted for known in self._known()):
+        if self._queue.knows(request_id):
             raise Maybe("the change is just beginning, or being cancelled; ask again")
-        if all(asked.id != wanted for asked in self.controller.repairs().asked):
+        if all(asked.id != request_id for asked in self.controller.repairs().asked):
             raise Refused("no change of this request waits or runs")
-        await self.controller.refuse(wanted, CANCELLED_EARLY)  # a recovery that is stored, but not posted
+        await self.controller.refuse(request_id, CANCELLED_EARLY)  # a recovery that is stored, but not posted
         return 0
 
-    async def _refuse(self, waiting: QueuedChange) -> None:
-        """Cancel a change that has not begun. The outcome is recorded, since the client may ask the next leader."""
-        why, reply = CANCELLED_EARLY, error(Code.MAYBE, REPLACED)
-        self._queue.remove(waiting)
-        self._cancelled.append(waiting)
+    async def _cancel_waiting(self, queued: QueuedChange[Call]) -> None:
+        """Cancel a change that waits in the queue. The outcome is stored first, since its client may ask the next leader."""
+        reply = error(Code.MAYBE, REPLACED)
+        self._queue.start_cancel(queued)
         try:
-            await self.controller.refuse(waiting.requests[0].args[0], why)
-            reply = error(Code.REFUSED, why)
+            await self.controller.refuse(queued.request.request_id, CANCELLED_EARLY)
+            reply = error(Code.REFUSED, CANCELLED_EARLY)
         finally:
-            self._cancelled.remove(waiting)
-            waiting.reply(reply)
+            self._finish_queued(queued, reply)
 
-    async def _asked(self, wanted: bytes) -> tuple[str, int, str]:
+    async def _request_state(self, request_id: bytes) -> tuple[str, int, str]:
+        """Find out what became of a request for a change. Returns its `RequestState`, the number of its configuration (0 if
+        it has none), and the reason if it was cancelled."""
         state = await self.controller.read_state()  # first: if the change ends now, its outcome is found
         change = state.running
-        outcome = await self.controller.outcome_of(wanted)
+        outcome = await self.controller.outcome_of(request_id)
         if outcome is not None:
             return RequestState.CANCELLED if outcome.cancelled else RequestState.DONE, outcome.num, outcome.cancelled
-        if change is not None and change.request == wanted:
+        if change is not None and change.request == request_id:
             return RequestState.RUNS, change.config.num, ""
-        alive = (one for one in self._known() if one is self._running or one.wanted())
-        waits = any(one.requests[0].args[0] == wanted for one in alive)
+        waits = self._queue.is_pending(request_id, trio.current_time())
         return RequestState.WAITS if waits else RequestState.UNKNOWN, 0, ""
 
     async def _status(self) -> dict[str, Any]:
@@ -484,7 +498,7 @@ class ControllerService:
             "moved": [len(moved), sum(moved)],
             "fallbacks": status.fallbacks,
             "recoveries": await recorded(self.controller),
-            "waiting": [waiting.requests[0].args[0] for waiting in self._queue if waiting.wanted()],
+            "waiting": self._queue.waiting_ids(trio.current_time()),
         }
 
     async def _guarded(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
@@ -528,9 +542,10 @@ class ControllerService:
                 nursery.cancel_scope.cancel()
 
     def _drop_queue(self) -> None:
-        queue, self._queue = self._queue, []
-        for waiting in queue:
-            waiting.reply(self._not_leader(self.group.leader()))
+        for queued in self._queue.drop_waiting():
+            reply = self._not_leader(self.group.leader())
+            for call in queued.calls:
+                call.reply(reply)
 
     async def _lead(self) -> None:
         """Finish the change that the last leader left. Then carry out the queue, one change at a time, and clean up
@@ -538,20 +553,19 @@ class ControllerService:
         current: int | None = await self._finish_running()
         self._knows_store = True
         while True:
-            while self._queue:
-                waiting = self._queue.pop(0)
-                if not waiting.wanted():
-                    waiting.reply(error(Code.MAYBE, "nobody had asked for it for a while; ask again"))
-                elif not await self._change(waiting):
+            while (queued := self._queue.start_next()) is not None:
+                if not self._queue.is_wanted(queued, trio.current_time()):
+                    self._finish_queued(queued, error(Code.MAYBE, "nobody had asked for it for a while; ask again"))
+                elif not await self._change(queued):
                     await self._finish_running()
                 current = None
             clean = await self._guarded(partial(self._clean, current), _CLEAN) == [Code.OK, True]
             await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
             self._wake = trio.Event()
-            if not self._queue:
+            if not self._queue.has_waiting:
                 with trio.move_on_after(IDLE_S if clean else self._pause_s):
                     await self._wake.wait()
-            if not self._queue:
+            if not self._queue.has_waiting:
                 current = await self._finish_running()
 
     async def _finish_running(self) -> int:
@@ -596,42 +610,44 @@ class ControllerService:
         self._pause_s = CLEAN_S if clean else min(2 * self._pause_s, CLEAN_MAX_S)
         return [int(Code.OK), clean]
 
-    async def _change(self, waiting: QueuedChange) -> bool:
+    async def _change(self, queued: QueuedChange[Call]) -> bool:
         """Carry out one change, and reply to everybody who asked. If the work ends early, they are told to ask again.
         Returns False if the change may still be unfinished."""
         reply = error(Code.MAYBE, REPLACED)
-        self._running = waiting
         try:
-            reply = await self._with_cleanup(partial(self._carry_out, waiting.requests[0]), waiting.requests[0])
+            reply = await self._with_cleanup(partial(self._carry_out, queued.request), queued.calls[0])
         finally:
-            self._running = None
-            waiting.reply(reply)
+            self._finish_queued(queued, reply)
         sent = decode_reply(reply, 1)
         if sent.code is Code.OK:  # the client does not wait for the cleanup
             await self._guarded(partial(self.controller.cleaner.clean, number_of(sent), after_change=True), _CLEAN)
         return sent.code is not Code.MAYBE
 
-    async def _carry_out(self, request: Call) -> list[Any]:
-        args = request.args
-        match request.method:
-            case Control.UPGRADE:
-                current = (await self.controller.init_controller()).current
-                await raise_cluster(self._level, await self.controller.directory.groups(current), args[1])
+    async def _carry_out(self, request: ChangeRequest) -> list[Any]:
+        """Make the change that a queued request asks for. Returns the OK reply, with the number of the configuration that
+        is current afterwards. `_guarded` turns exceptions into replies."""
+        controller = self.controller
+        match request:
+            case Init(request_id, groups):
+                num = await controller.init_config(groups, request_id)
+            case Join(request_id, groups):
+                num = await controller.join(groups, request_id)
+            case Leave(request_id, gids):
+                num = await controller.leave(gids, request_id)
+            case MoveShard(request_id, shard, gid):
+                num = await controller.move(shard, gid, request_id)
+            case Upgrade(level=level):
+                current = (await controller.init_controller()).current
+                await raise_cluster(self._level, await controller.directory.groups(current), level)
                 return [*await self._identify(GROUP_S), current.num]
-            case Control.REBUILD:
-                rebuild = Rebuild(self.controller, args[1], self._heard, args[2], self._level)
-                num = await rebuild.run(args[0], self._wall_ms())
+            case RebuildConfig(request_id, named, lost):
+                rebuild = Rebuild(controller, named, self._heard, lost, self._level)
+                num = await rebuild.run(request_id, self._wall_ms())
                 await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
-            case Control.RECOVER:
-                num = await recover(self.controller, args[1], args[0], self._level.committed())
-            case Control.INIT:
-                num = await self.controller.init_config(args[1], args[0])
-            case Control.JOIN:
-                num = await self.controller.join(args[1], args[0])
-            case Control.LEAVE:
-                num = await self.controller.leave(args[1], args[0])
+            case Recover(request_id, order):
+                num = await recover(controller, order, request_id, self._level.committed())
             case _:
-                num = await self.controller.move(args[1], args[2], args[0])
+                assert_never(request)
         self._on_event({"event": "config", "num": num})
         return [int(Code.OK), num]
 

@@ -7,12 +7,12 @@ import trio
 
 from shardkv.codes import Code, error
 from shardkv.config import MAX_NUM
-from shardkv.ctrler.api import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
 from shardkv.ctrler.rebuild import HEAR_S, Rebuild, Unclear, decide
 from shardkv.ctrler.recovery import need_all_left_out, pass_on, recorded, recover, retire
 from shardkv.ctrler.repairs import GAP
+from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.protocol import (

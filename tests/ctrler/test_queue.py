@@ -8,25 +8,21 @@ import trio
 
 from shardkv.codes import Code, error
 from shardkv.config import MAX_SERVERS
-from shardkv.ctrler.api import Control, Repair
+from shardkv.ctrler.api import METHODS, Control, Repair
+from shardkv.ctrler.change_queue import REPEATS_MAX, WANTED_S
 from shardkv.ctrler.config_store import CURRENT, TOKENS
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
 from shardkv.ctrler.repairs import RECOVERY, REPAIRS
-from shardkv.ctrler.service import (
-    CLEAN_MAX_S,
-    IDLE_S,
-    REPEATS_MAX,
-    SERVING_MAX,
-    WANTED_S,
-    configuration,
-)
+from shardkv.ctrler.service import CLEAN_MAX_S, IDLE_S, SERVING_MAX, configuration
+from shardkv.methods import Row, Way
+from shardkv.peer.calls import Checker
 from shardkv.protocol import DeleteShard, Freeze, Identify, Install, Method, Put
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
 from tests.ctrler.fakes import on_fakes, peers
-from tests.ctrler.served import blocked, started
+from tests.ctrler.served import Request, blocked, started
 
 ELSEWHERE = error(Code.NOT_LEADER, 1, None)
 NO = error(Code.REFUSED, "no")
@@ -47,6 +43,17 @@ async def test_each_kind_of_change_is_carried_out_cleaned_up_and_logged(rig):
     assert [event["num"] for event in peer.events] == [1, 1, 2, 3, 4]
     assert [row[2] for row in (await peer.ask(Control.HISTORY, 2, None))[1]] == [b"c", b"d", b"e"]
     assert await peer.ask(Control.QUERY, 5) == [Code.NO_KEY]
+
+
+@pytest.mark.parametrize("way", [Way.CHANGE, Way.CONTROL])
+@pytest.mark.parametrize("args", [[], [b"id"], [b"id", 0, 2]])
+@on_fakes
+async def test_a_method_that_has_a_row_but_no_request_type_is_refused_and_changes_nothing(rig, way, args):
+    peer = await started(rig, 1, 2)
+    request = Request(63, args, Role.ADMIN)
+    Checker(peer.service.on_request, {**METHODS, 63: Row(Role.ADMIN, way, list)}).on_requests([request])
+    await trio.sleep(1)
+    assert (request.body, (await rig.config()).num) == (error(Code.BAD_REQUEST, "unknown method 63"), 1)
 
 
 @on_fakes
@@ -109,7 +116,7 @@ async def test_only_requests_with_the_same_id_and_arguments_are_one_change(rig):
 
 @on_fakes
 async def test_a_full_queue_takes_repeats_but_no_new_change(rig, monkeypatch):
-    monkeypatch.setattr("shardkv.ctrler.service.QUEUE_MAX", 2)
+    monkeypatch.setattr("shardkv.ctrler.change_queue.QUEUE_MAX", 2)
     peer, _ = await blocked(rig)
     moves = [peer.send(Control.MOVE, request, 1, 1) for request in (b"a", b"b", b"c", b"a")]
     assert [move.body and move.body[0] for move in moves] == [None, None, Code.MAYBE, None]

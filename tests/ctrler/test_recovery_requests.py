@@ -12,6 +12,7 @@ from shardkv.ctrler import api
 from shardkv.ctrler.cleanup import Cleaner
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.recovery import OtherRecovery
+from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Refused
 from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
@@ -92,7 +93,7 @@ def test_the_controllers_refuse_a_request_that_has_passed_all_its_own_checks():
         with pytest.raises(Refused, match="came first"):
             await late._retire(plan, lambda: stop_at("retired", cluster, new))
         with pytest.raises(Refused, match="came first"):  # as the command of 0.7.0 asks
-            await api.recover(cluster.controller_client(), api.RecoveryOrder([2], {}, 0, {}, ""), b"other")
+            await api.recover(cluster.controller_client(), RecoveryOrder([2], {}, 0, {}, ""), b"other")
 
     with_keys(body)
 
@@ -253,7 +254,7 @@ def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
 
 
 def test_status_advises_the_same_request_or_a_cancel_if_more_groups_are_lost():
-    begun = BegunRecovery.of(api.RecoveryRequest(b"\xab", (2,), (3,), ((b"digest", "a backup"),), True))
+    begun = BegunRecovery.of(RecoveryRequest(b"\xab", (2,), (3,), ((b"digest", "a backup"),), True))
     known = {"num": 1, "members": frozenset((1, 2, 3)), "retired": frozenset({2}), "recoveries": [begun]}
     (step,) = unfinished(Situation(**known))
     assert "recovery of group 2 from a backup and --empty to group 3" in step.text

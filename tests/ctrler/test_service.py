@@ -13,7 +13,7 @@ from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT
-from shardkv.ctrler.service import SERVING_MAX, QueuedChange, configuration
+from shardkv.ctrler.service import SERVING_MAX, configuration
 from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
@@ -70,7 +70,7 @@ def test_a_waiting_request_is_dropped_or_cancelled_and_can_be_asked_about() -> N
 @pytest.mark.slow
 def test_a_change_that_waits_may_be_asked_for_again_while_too_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is not refused, for it will be made."""
-    monkeypatch.setattr("shardkv.ctrler.service.QUEUE_MAX", 1)
+    monkeypatch.setattr("shardkv.ctrler.change_queue.QUEUE_MAX", 1)
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, service=True, shards=4)
@@ -140,33 +140,6 @@ def test_a_controller_starts_on_records_of_another_format_and_says_so(record: li
         await stranger.put(CURRENT, dumps(record), 0)
         found = configuration(leader.node.view, 4)
         assert found["num"] is None and why in found["damaged"]
-
-    simulate(body)
-
-
-def test_a_change_that_is_asked_for_very_often_keeps_few_requests() -> None:
-    class Asked:
-        method, gone, token = int(Control.MOVE), False, b""
-        replies = 0
-
-        def __init__(self) -> None:
-            self.args = [b"id", 0, 1]
-
-        def reply(self, body: object) -> None:
-            Asked.replies += 1
-
-        def rest(self, *, resting: bool) -> None:
-            pass
-
-    async def body(world: SimWorld) -> None:
-        waiting = QueuedChange(Asked())
-        for _ in range(200):
-            again = Asked()
-            assert waiting.same(again)
-            waiting.add(again)
-        assert len(waiting.requests) + Asked.replies == 201 and Asked.replies > 100
-        waiting.reply([0])
-        assert Asked.replies == 201
 
     simulate(body)
 

@@ -12,6 +12,7 @@ import trio
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.config_store import LocalStore
+from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import NoKey, Refused
 from shardkv.protocol import Install, encode_command
 from shardkv.raftlog.codec import dumps, loads
@@ -91,8 +92,8 @@ async def repairs(rig, wire):
     await api.rebuild(client, peers(2), [1])
     lost_shards = (await client.query()).shards_of(1)
     await api.retire(client, [1], [(0, 3)])
-    await api.retire(client, [1], [], api.RecoveryRequest(b"recover", (1,), (5,), ((b"digest", "a backup"),), True))
-    recovery = await rig.begin(api.recover, client, api.RecoveryOrder([1], peers(5), 4, {}, "text"), b"recover")
+    await api.retire(client, [1], [], RecoveryRequest(b"recover", (1,), (5,), ((b"digest", "a backup"),), True))
+    recovery = await rig.begin(api.recover, client, RecoveryOrder([1], peers(5), 4, {}, "text"), b"recover")
     num = (await client.status())["next"]
     for shard in lost_shards:
         await api.pass_on(client, 5, encode_command(Install(shard, num, EMPTY_SUMMARY)), None, 1.0)

@@ -523,7 +523,7 @@ CONTROLLERS = (
             Edit(
                 "shardkv.ctrler.service",
                 "state.running.request == wanted:\n",
-                "state.running.request == wanted and not self._waits(wanted):\n",
+                "state.running.request == wanted and not self._queue.find_waiting(wanted):\n",
             ),
         ),
     ),

@@ -16,7 +16,7 @@ OPERATORS = (
         "two-recoveries-both-succeed",
         "a recovery takes one from other copies for its own",
         (
-            Edit("shardkv.ctrler.api", "return ours == theirs", "return self.lost == other.lost"),
+            Edit("shardkv.ctrler.request_types", "return ours == theirs", "return self.lost == other.lost"),
             Edit(RECOVERY, "not self._has_sources_of(repair.text)", "False"),
         ),
     ),

@@ -20,7 +20,8 @@ from shardkv.tools.common.failure import MAYBE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
-    from shardkv.ctrler.api import Addresses, ControllerClient, PastConfig, Repair
+    from shardkv.ctrler.api import ControllerClient, PastConfig, Repair
+    from shardkv.ctrler.request_types import Addresses
     from shardkv.tools.cluster.remote.changes import Goal
 
 

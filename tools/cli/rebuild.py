@@ -27,7 +27,8 @@ from shardkv.tools.common.failure import UNREACHABLE, fail
 
 if TYPE_CHECKING:
     from shardkv.config import ShardConfig
-    from shardkv.ctrler.api import Addresses, ControllerClient, Repair
+    from shardkv.ctrler.api import ControllerClient, Repair
+    from shardkv.ctrler.request_types import Addresses
 
 REBUILD_DEADLINE_S = 60.0
 ANSWER_S = 10.0

@@ -27,7 +27,7 @@ from shardkv.tools.common.failure import USAGE, fail
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
     from shardkv.config import ShardConfig
-    from shardkv.ctrler.api import Addresses
+    from shardkv.ctrler.request_types import Addresses
     from shardkv.tools.cluster.files.settings import Manifest
     from shardkv.tools.cluster.remote.running import RunningCluster
     from shardkv.tools.recovery.recovery import Plan, Recovery

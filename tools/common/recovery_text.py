@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from shardkv.raftlog.types import LogId
 
 if TYPE_CHECKING:
-    from shardkv.ctrler.api import RecoveryRequest
+    from shardkv.ctrler.request_types import RecoveryRequest
 
 NO_COPY = "no copy: they begin empty"
 _FROM, _MORE, _NAMED = " from ", " more", 20

@@ -19,7 +19,7 @@ from shardkv.client.router import Routing
 from shardkv.codes import Code, error
 from shardkv.config import ShardConfig
 from shardkv.ctrler import api
-from shardkv.ctrler.api import Addresses, ControllerClient, RecordedRecovery, RecoveryOrder, RecoveryRequest, Repair
+from shardkv.ctrler.api import ControllerClient, RecordedRecovery, Repair
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
@@ -28,6 +28,7 @@ from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.rebuild import LOST_S, has_shards, holdings, listed, need_level
 from shardkv.ctrler.recovery import OtherRecovery, need_all_left_out
 from shardkv.ctrler.repairs import RECOVERY, Repairs
+from shardkv.ctrler.request_types import Addresses, RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms

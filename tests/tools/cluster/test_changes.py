@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import ControllerClient
-from shardkv.ctrler.service import WANTED_S
+from shardkv.ctrler.change_queue import WANTED_S
 from shardkv.errors import Maybe, Refused
 from shardkv.tools.cluster.remote.changes import carry_out, joined, left, moved, reach
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
