@@ -99,7 +99,7 @@ class Status(NamedTuple):
     fallbacks: int
 
 
-class Controller(Records):
+class Controller:
     """A controller on any `ConfigStore`. `group_of(gid, addresses)` returns a client of a group.
 
     * `nonce`: random bytes of this controller, to recognize its own changes in the store.
@@ -131,9 +131,10 @@ class Controller(Records):
         renewed: bool = False,
         warn: Callable[[str], None] = lambda line: None,
     ) -> None:
-        super().__init__(store, shards)
-        self.directory = GroupDirectory(self, group_of, nonce, cluster, level, repairs)
-        self.cleaner = Cleaner(self, self.directory, repairs)
+        self.records = Records(store, shards)
+        """All reads and writes of the store go through this object."""
+        self.directory = GroupDirectory(self.records, group_of, nonce, cluster, level, repairs)
+        self.cleaner = Cleaner(self.records, self.directory, repairs)
         self._renewed = renewed
         self.repairs = repairs
         self._heard = heard
@@ -193,9 +194,9 @@ class Controller(Records):
             state = await self.init_controller()
             if state.running is not None:
                 continue
-            if (done := await self.replay(request)) is not None:
+            if (done := await self.records.replay(request)) is not None:
                 return done
-            async with self.recording_refusal(request):
+            async with self.records.recording_refusal(request):
                 if (new := await self._plan(make, state.current)) is None:
                     return state.current.num
                 async with self.directory.placing(*new_groups):
@@ -228,7 +229,7 @@ class Controller(Records):
         change = change._replace(nonce=nonce, time_ms=self._wall_ms())
         POST.begin.reach()
         try:
-            version = await self.store.put(NEXT, pack_change(change), state.next_version)
+            version = await self.records.store.put(NEXT, pack_change(change), state.next_version)
             POST.done.reach()
             return state._replace(change=change, next_version=version)
         except (VersionMismatch, NoKey):
@@ -277,14 +278,14 @@ class Controller(Records):
             state = await self.read_state()
         if state.change is not None and state.change.config.num == num:
             change = state.change
-        return _outcome(change, (await self.past(num)).config, self._causes)
+        return _outcome(change, (await self.records.past(num)).config, self._causes)
 
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         """One attempt at steps 2 to 5."""
         old, num = state.current, change.config.num
         await self._require_no_retired(state, change)
         moves = await self._moves(old, change.config)
-        stored = RunningChange(state, self, self.directory, partial(self._give_up, num))
+        stored = RunningChange(state, self.records, self.directory, partial(self._give_up, num))
         attempt = Attempt(change, moves, stored, self._progress, self._now, self._page_bytes, self._level())
         stay = await self._move_shards(attempt, old, change)
         decided = await self._record(change, change.config.keeping(old, stay))
@@ -315,10 +316,12 @@ class Controller(Records):
         overtake it. Returns the configuration in the history. If another controller wrote it first, that one counts."""
         RECORD.begin.reach()
         past = PastConfig(wanted, change.request, change.time_ms, self._wall_ms())
-        ours = await self.create(config_key(wanted.num), pack_past(past))
-        decided = wanted if ours else (await self.past(wanted.num)).config
+        ours = await self.records.create(config_key(wanted.num), pack_past(past))
+        decided = wanted if ours else (await self.records.past(wanted.num)).config
         if change.request:
-            await self.create(request_key(change.request), pack_outcome(_outcome(change, decided, self._causes)))
+            await self.records.create(
+                request_key(change.request), pack_outcome(_outcome(change, decided, self._causes))
+            )
         RECORD.done.reach()
         return decided
 
@@ -327,7 +330,7 @@ class Controller(Records):
         current, version = state.current, state.current_version
         while current.num < config.num:
             ENFORCE.begin.reach()
-            if await self.try_put(CURRENT, pack_config(config), version):
+            if await self.records.try_put(CURRENT, pack_config(config), version):
                 ENFORCE.done.reach()
                 return True
             current, version = await self.current()
@@ -382,6 +385,15 @@ class Controller(Records):
 
     # --- to read ------------------------------------------------------------------------------------------------------
 
+    async def current(self) -> tuple[ShardConfig, int]:
+        """Read the configuration that is in force, and the version of its record. A new cluster has configuration 0, which
+        has no groups."""
+        return await self.records.current()
+
+    async def read_state(self) -> ConfigState:
+        """Read the configuration that is in force, together with the change that was posted last."""
+        return await self.records.read_state()
+
     async def query(self, num: int | None = None) -> Routing:
         """The current configuration, the next one while a change runs, and the groups' addresses. With a number, the
         configuration of that number. Raises `NoKey` if there is none."""
@@ -389,7 +401,7 @@ class Controller(Records):
         current, change = state.current, state.running
         following = None if change is None else change.config
         if num is not None:
-            current, following = (await self.past(num)).config, None
+            current, following = (await self.records.past(num)).config, None
         gids = set(current.groups) | (set(following.groups) if following is not None else set())
         addresses = {g: tuple((await self.directory.addresses(g)).values()) for g in sorted(gids)}
         return Routing(current, following, addresses)
@@ -398,7 +410,10 @@ class Controller(Records):
         """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
         current, _ = await self.current()  # after this read, the peer's own state has all of them
         end = current.num if last is None else last
-        return [await self.past(num, newest=False) for num in self.repairs().numbers(max(first, 1), end, current.num)]
+        return [
+            await self.records.past(num, newest=False)
+            for num in self.repairs().numbers(max(first, 1), end, current.num)
+        ]
 
     async def status(self) -> Status:
         """How far the running change is."""
@@ -414,9 +429,9 @@ class Controller(Records):
 
     async def due(self) -> str:
         """What must come instead of a first change (`shardkv.ctrler.first_change`); "" if nothing."""
-        if (await self.current(newest=False))[0].num:
+        if (await self.records.current(newest=False))[0].num:
             return ""
-        return due_of(self._renewed, self.repairs().epoch, (await self.get(RESTORING, newest=False))[0])
+        return due_of(self._renewed, self.repairs().epoch, (await self.records.get(RESTORING, newest=False))[0])
 
     # --- to cancel ----------------------------------------------------------------------------------------------------
 
@@ -431,7 +446,7 @@ class Controller(Records):
                 raise NotRunning("no change runs" if num is None else f"change {num} does not run")
             if change.cancelled >= wanted:
                 break
-            if await self.try_put(NEXT, pack_change(change._replace(cancelled=wanted)), state.next_version):
+            if await self.records.try_put(NEXT, pack_change(change._replace(cancelled=wanted)), state.next_version):
                 break
         self._change_scope.cancel()
         return change.config.num
@@ -483,7 +498,7 @@ class Controller(Records):
 
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
         """Store what `change` makes of the record `repairs`."""
-        await self.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
+        await self.records.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
 
     async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
         """A group that is retired between `require_living` and the post finds no change to cancel. A rebuild waits for no

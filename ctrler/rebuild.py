@@ -210,9 +210,9 @@ class Rebuild:
         controller = self._controller
         need_level(self._level.committed(), "a rebuild")
         current = (await controller.init_controller()).current
-        if (done := await controller.replay(request)) is not None:
+        if (done := await controller.records.replay(request)) is not None:
             return done
-        async with controller.recording_refusal(request):
+        async with controller.records.recording_refusal(request):
             if await controller.due() == "restore":
                 raise Refused(DUE_TEXT["restore"])
             self._check_wanted(current)

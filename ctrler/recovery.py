@@ -66,7 +66,7 @@ async def recorded(controller: Controller) -> list[RecordedRecovery]:
     state, found = await controller.read_state(), []  # first: if a change ends now, its outcome is found
     for asked in requests:
         num = state.running.config.num if state.running and state.running.request == asked.id else 0
-        outcome = await controller.outcome_of(asked.id)
+        outcome = await controller.records.outcome_of(asked.id)
         done = state.members.isdisjoint(asked.lost)
         made = {one.num for one in controller.repairs().made if one.kind == RECOVERY and {*one.lost} & {*asked.lost}}
         overtaken = not num and made and (done or (state.running and state.running.config.num in made))
@@ -91,7 +91,7 @@ async def retire(
     if level < features.RECORDED_REQUESTS:
         asked = None
     if asked is not None:
-        await controller.replay(asked.id)  # raises if it was cancelled
+        await controller.records.replay(asked.id)  # raises if it was cancelled
     cancelled = set(controller.repairs().asked) - {one.asked for one in await recorded(controller)}
 
     def add(repairs: Repairs) -> Repairs:
@@ -109,15 +109,15 @@ async def retire(
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
     """Steps 2 and 3. Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
-    if request in controller.refusing:
+    if request in controller.records.refusing:
         raise Maybe("the recovery is being cancelled; ask again")
     current = (await controller.init_controller()).current
-    if (done := await controller.replay(request)) is not None:
+    if (done := await controller.records.replay(request)) is not None:
         return done
     lost = sorted(current.groups.keys() & order.lost)
     if not lost:
         return current.num
-    async with controller.recording_refusal(request):
+    async with controller.records.recording_refusal(request):
         for one in await recorded(controller):
             if one.asked.id != request and set(one.asked.lost) & set(lost):  # a command of an earlier release
                 raise OtherRecovery(one.asked)

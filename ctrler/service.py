@@ -355,11 +355,11 @@ class ControllerService:
             case GetRequestState(request_id):
                 return [int(Code.OK), *await self._request_state(request_id)]
             case ListTokens():
-                return [int(Code.OK), [list(grant) for grant in await read_tokens(controller)]]
+                return [int(Code.OK), [list(grant) for grant in await read_tokens(controller.records)]]
             case GrantToken(grant):
-                await change_tokens(controller, partial(_grant, grant._replace(made_ms=self._wall_ms())))
+                await change_tokens(controller.records, partial(_grant, grant._replace(made_ms=self._wall_ms())))
             case WithdrawToken(name):
-                await change_tokens(controller, partial(_withdraw, name))
+                await change_tokens(controller.records, partial(_withdraw, name))
             case ForgetGroup(gid):
                 await controller.cleaner.forget(gid)
             case ReportMembers():
@@ -397,7 +397,7 @@ class ControllerService:
         return [int(Code.OK)]
 
     async def _take_members(self, report: ReportMembers) -> None:
-        """Store the addresses that a group's leader reports, and forget those of removed peers. Leaders repeat their reports,
+        """Store the addresses that a group's leader reports, and forget those of removed peers. Leaders repeat this,
         so a report is compared with this peer's own state: one without news must not wake idle controllers."""
 
         def was_removed(peer: int) -> bool:
@@ -440,7 +440,7 @@ class ControllerService:
     async def _cancel_request(self, request_id: bytes) -> int:
         """Cancel the change of a request that is not the running change. Returns 0 if the change had not begun, and its
         number if it has ended already. Raises `Refused` for an unknown request, and `Maybe` if the client must ask again."""
-        outcome = await self.controller.outcome_of(request_id)
+        outcome = await self.controller.records.outcome_of(request_id)
         if outcome is not None:
             return outcome.num
         if (queued := self._queue.find_waiting(request_id)) is not None:
@@ -450,7 +450,7 @@ class ControllerService:
             raise Maybe("the change is just beginning, or being cancelled; ask again")
         if all(asked.id != request_id for asked in self.controller.repairs().asked):
             raise Refused("no change of this request waits or runs")
-        await self.controller.refuse(request_id, CANCELLED_EARLY)  # a recovery that is stored, but not posted
+        await self.controller.records.refuse(request_id, CANCELLED_EARLY)  # a recovery that is stored, but not posted
         return 0
 
     async def _cancel_waiting(self, queued: QueuedChange[Call]) -> None:
@@ -458,7 +458,7 @@ class ControllerService:
         reply = error(Code.MAYBE, REPLACED)
         self._queue.start_cancel(queued)
         try:
-            await self.controller.refuse(queued.request.request_id, CANCELLED_EARLY)
+            await self.controller.records.refuse(queued.request.request_id, CANCELLED_EARLY)
             reply = error(Code.REFUSED, CANCELLED_EARLY)
         finally:
             self._finish_queued(queued, reply)
@@ -468,7 +468,7 @@ class ControllerService:
         it has none), and the reason if it was cancelled."""
         state = await self.controller.read_state()  # first: if the change ends now, its outcome is found
         change = state.running
-        outcome = await self.controller.outcome_of(request_id)
+        outcome = await self.controller.records.outcome_of(request_id)
         if outcome is not None:
             return RequestState.CANCELLED if outcome.cancelled else RequestState.DONE, outcome.num, outcome.cancelled
         if change is not None and change.request == request_id:

@@ -313,7 +313,9 @@ class Rig:
     async def post(self, config: ShardConfig, **fields: Any) -> None:
         """A controller has posted this change, and died."""
         other = self.controller()
-        await other.store.put(NEXT, pack_change(Change(config, **fields)), (await other.read_state()).next_version)
+        await other.records.store.put(
+            NEXT, pack_change(Change(config, **fields)), (await other.read_state()).next_version
+        )
 
     async def config(self) -> ShardConfig:
         return (await self.controller().current())[0]

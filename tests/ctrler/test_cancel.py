@@ -291,7 +291,7 @@ def test_a_change_that_another_controller_has_finished_is_told_to_who_posted_it(
     """The answer to the post is lost, and by the time that its controller looks again the change is over."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        put, other = controller.store.put, cluster._controller().controller
+        put, other = controller.records.store.put, cluster._controller().controller
 
         async def late(key: str, value: bytes, version: int) -> int:
             new = await put(key, value, version)
@@ -300,7 +300,7 @@ def test_a_change_that_another_controller_has_finished_is_told_to_who_posted_it(
                 raise Maybe("the answer was lost")
             return new
 
-        controller.store.put = late  # type: ignore[method-assign]
+        controller.records.store.put = late  # type: ignore[method-assign]
         assert await controller.join({2: cluster._servers(2)}) == (await other.current())[0].num == 2
 
     with_two_groups(body)

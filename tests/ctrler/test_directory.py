@@ -24,10 +24,12 @@ async def known(controller, gid):
 @on_fakes
 async def test_reports_through_two_controllers_at_once_are_both_kept_and_a_repeat_writes_nothing(rig):
     controller = rig.controller()
-    controller.store.before(addresses_key(1), partial(rig.controller().directory.report, 1, {"server-1-0": "a"}))
+    controller.records.store.before(
+        addresses_key(1), partial(rig.controller().directory.report, 1, {"server-1-0": "a"})
+    )
     for _ in range(2):
         await controller.directory.report(1, {"server-1-1": "b"})
-    assert (await known(controller, 1), len(controller.store.written)) == (["a", "b"], 1)
+    assert (await known(controller, 1), len(controller.records.store.written)) == (["a", "b"], 1)
 
 
 @on_fakes
@@ -80,7 +82,7 @@ async def test_a_group_that_has_left_frees_its_number_also_if_a_write_is_lost(ri
     controller = await rig.cluster(1, 2)
     await controller.leave([2])
     rig[2].wipe()
-    controller.store.before(addresses_key(2), lost, None, lost)
+    controller.records.store.before(addresses_key(2), lost, None, lost)
     assert await controller.join(at(2)) == 3
     assert await rig.owners() == (2, 2, 1, 1)
 

@@ -148,7 +148,7 @@ async def test_retiring_a_group_cancels_only_a_change_that_needs_it(rig, gid, ca
 @on_fakes
 async def test_a_change_whose_group_is_retired_just_before_its_post_is_cancelled(rig):
     controller = await rig.cluster(1, 2)
-    controller.store.before(NEXT, partial(give_up, rig.controller(), 2))
+    controller.records.store.before(NEXT, partial(give_up, rig.controller(), 2))
     with pytest.raises(Refused, match="change 2 was cancelled"):
         await controller.move(0, 2)
 
@@ -358,8 +358,8 @@ async def test_the_first_request_for_a_group_excludes_others_until_it_is_cancell
         await give_up(controller, 2, request=other)
     with pytest.raises(Refused, match="another request came first"):
         await recover(controller, order(2), b"", LEVEL)
-    controller.store.before("request/61", partial(trio.sleep, 1))
-    refusing = await rig.begin(controller.refuse, b"a", "it was cancelled")
+    controller.records.store.before("request/61", partial(trio.sleep, 1))
+    refusing = await rig.begin(controller.records.refuse, b"a", "it was cancelled")
     with pytest.raises(Maybe, match="being cancelled"):
         await recover(controller, order(2), b"a", LEVEL)
     await refusing.end()
@@ -404,7 +404,7 @@ async def test_a_rebuild_is_for_empty_controllers_or_comes_right_after_another(r
 
 @on_fakes
 async def test_a_rebuild_does_not_replace_an_unfinished_restore(rig):
-    await rig.controller().store.put(RESTORING, pack_restoring("a backup", [1]), 0)
+    await rig.controller().records.store.put(RESTORING, pack_restoring("a backup", [1]), 0)
     with pytest.raises(Refused, match="restore of this cluster is not finished"):
         await rebuild(rig, 1)
 

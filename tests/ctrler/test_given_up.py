@@ -42,7 +42,7 @@ async def serves_all(cluster: SimCluster) -> None:
 
 async def dies_at(controller: Controller, key: str, post: ShardConfig) -> None:
     """The controller posts the change and dies when it is about to write `key`."""
-    put = controller.store.put
+    put = controller.records.store.put
     scope = trio.CancelScope()
 
     async def put_or_die(name: str, value: bytes, version: int) -> int:
@@ -51,7 +51,7 @@ async def dies_at(controller: Controller, key: str, post: ShardConfig) -> None:
             await trio.lowlevel.checkpoint()
         return await put(name, value, version)
 
-    controller.store.put = put_or_die  # type: ignore[method-assign, assignment]
+    controller.records.store.put = put_or_die  # type: ignore[method-assign, assignment]
     with scope:
         await change_config_to(controller, post, REQUEST)
     assert scope.cancelled_caught
@@ -65,7 +65,7 @@ def test_a_key_that_came_after_the_look_is_kept_and_so_is_the_group() -> None:
             await change_config_to(controller, empty, REQUEST)
         current, _ = await controller.current()
         assert (current.num, current.shards) == (2, (1,) * len(current.shards)) and list(current.groups) == [1]
-        assert (await controller.past(2)).config == current and (await controller.status()).next == 2
+        assert (await controller.records.past(2)).config == current and (await controller.status()).next == 2
         with pytest.raises(Refused, match="change 2 was cancelled"):  # the same answer to who asks again
             await controller.leave([1], REQUEST)
         await serves_all(cluster)
@@ -129,7 +129,7 @@ def test_the_first_to_record_decides_and_the_other_yields(given_up: bool) -> Non
             gates[second].go_on.set()
         current, _ = await controller.current()
         assert current.num == 2 and bool(current.groups) is given_up
-        assert current == (await other.past(2)).config
+        assert current == (await other.records.past(2)).config
         if not given_up:
             await other.join({1: cluster._servers(1)})
         await serves_all(cluster)
@@ -150,7 +150,7 @@ class Gate:
     def __init__(self, controller: Controller, key: str) -> None:
         self.reached = trio.Event()
         self.go_on = trio.Event()
-        put = controller.store.put
+        put = controller.records.store.put
 
         async def waits(name: str, value: bytes, version: int) -> int:
             if name == key:
@@ -158,7 +158,7 @@ class Gate:
                 await self.go_on.wait()
             return await put(name, value, version)
 
-        controller.store.put = waits  # type: ignore[method-assign, assignment]
+        controller.records.store.put = waits  # type: ignore[method-assign, assignment]
 
 
 def test_a_change_that_could_not_be_given_up_is_not_posted() -> None:

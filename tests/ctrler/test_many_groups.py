@@ -37,7 +37,7 @@ def test_calls_and_bytes_grow_with_the_size_and_not_with_its_square(steps):
 def test_more_shards_in_the_first_join_need_no_more_records():
     async def records(world, shards):
         cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=shards)
-        return (await cluster._controller().controller.store.get(NEXT)).version
+        return (await cluster._controller().controller.records.store.get(NEXT)).version
 
     assert simulate(partial(records, shards=16 * MOVES_AT_ONCE)) == 2  # the post, and one for all shards
 

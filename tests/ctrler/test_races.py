@@ -31,7 +31,7 @@ async def test_an_init_of_a_cluster_that_has_a_configuration_waits_for_no_change
 @on_fakes
 async def test_of_two_inits_only_the_first_makes_a_configuration(rig):
     slow = rig.controller()
-    slow.store.before(NEXT, partial(rig.controller().init_config, at(1)))
+    slow.records.store.before(NEXT, partial(rig.controller().init_config, at(1)))
     assert await slow.init_config(at(2)) == 1
     assert await rig.owners() == (1, 1, 1, 1)
 
@@ -39,7 +39,7 @@ async def test_of_two_inits_only_the_first_makes_a_configuration(rig):
 @on_fakes
 async def test_a_change_that_loses_the_post_is_planned_again(rig):
     slow = await rig.cluster(1, 2)
-    slow.store.before(NEXT, partial(rig.controller().move, 0, 2))
+    slow.records.store.before(NEXT, partial(rig.controller().move, 0, 2))
     assert await slow.move(3, 1) == 3
     assert await rig.owners() == (2, 2, 1, 1)
 
@@ -49,7 +49,7 @@ async def test_a_change_that_loses_the_post_is_planned_again(rig):
 @on_fakes
 async def test_a_change_happens_once_whichever_put_or_reply_is_lost(rig, key, hook):
     controller = await rig.cluster(1, 2)
-    getattr(controller.store, hook)(key, lost)
+    getattr(controller.records.store, hook)(key, lost)
     assert await controller.move(0, 2, b"r") == 2
     assert (await rig.owners(), rig[1].shards("deleted")) == ((2, 2, 1, 2), [0])
     assert await controller.move(0, 2, b"r") == 2
@@ -64,7 +64,7 @@ async def test_a_post_without_a_reply_is_not_taken_for_that_of_another_controlle
         await rig.controller().move(0, 2)
         lost()
 
-    slow.store.before(NEXT, overtaken)
+    slow.records.store.before(NEXT, overtaken)
     assert await slow.move(3, 1) == 3
     assert await rig.owners() == (2, 2, 1, 1)
 
@@ -74,7 +74,7 @@ async def test_a_change_waits_for_one_that_is_posted_while_it_finishes_the_one_b
     controller = await rig.cluster(1, 2)
     second = (await rig.config()).move(0, 2)
     await rig.post(second)
-    controller.store.after(CURRENT, partial(rig.post, second.move(2, 2)))
+    controller.records.store.after(CURRENT, partial(rig.post, second.move(2, 2)))
     assert await controller.move(3, 1) == 4
     assert await rig.owners() == (2, 2, 2, 1)
 
@@ -82,7 +82,7 @@ async def test_a_change_waits_for_one_that_is_posted_while_it_finishes_the_one_b
 @on_fakes
 async def test_the_outcome_is_unknown_if_the_store_fails_after_the_post(rig):
     controller = await rig.cluster(1, 2)
-    controller.store.before(CURRENT, silence)
+    controller.records.store.before(CURRENT, silence)
     with pytest.raises(Maybe, match="change 2 has begun"):
         await controller.move(0, 2, b"r")
     assert await rig.controller().move(0, 2, b"r") == 2
@@ -94,7 +94,7 @@ async def test_requests_without_an_id_share_no_outcome(rig):
     with pytest.raises(Refused, match="not a member"):
         await controller.move(0, 7)
     assert await controller.move(0, 2) == 2
-    assert not [key for key in controller.store.written if key.startswith("request")]
+    assert not [key for key in controller.records.store.written if key.startswith("request")]
 
 
 # --- a controller that was cut off -----------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ async def test_a_controller_that_is_overtaken_at_any_step_tells_the_outcome_and_
             await fast.move(0, 1)
 
     if type(step) is str:
-        slow.store.before(step, *[None] * (step == NEXT), overtake)
+        slow.records.store.before(step, *[None] * (step == NEXT), overtake)
     else:
         rig[1 if step is Freeze else 2].before(step, overtake)
     assert await slow.move(0, 2) == 2
@@ -146,12 +146,12 @@ async def test_a_cancel_names_its_change_and_never_weakens_an_earlier_one(rig):
     await rig.post((await rig.config()).move(0, 2))
     with pytest.raises(NotRunning, match="change 3 does not run"):
         await controller.cancel(num=3)
-    controller.store.before(NEXT, lost)
-    controller.store.written.clear()
+    controller.records.store.before(NEXT, lost)
+    controller.records.store.written.clear()
     for wanted in (Cancel.ACCEPT_LOSS, Cancel.ACCEPT_LOSS, Cancel.YES):
         assert await controller.cancel(wanted, num=2) == 2
         assert (await controller.read_state()).running.cancelled is Cancel.ACCEPT_LOSS
-    assert controller.store.written == [NEXT]
+    assert controller.records.store.written == [NEXT]
     assert (await controller.status()).cancelled
 
 
@@ -238,7 +238,7 @@ async def test_a_repair_is_not_posted_if_another_change_came_first(rig, other):
     elif other == "has ended":
         await controller.move(0, 2)
     else:
-        controller.store.before(NEXT, partial(rig.controller().move, 0, 2))
+        controller.records.store.before(NEXT, partial(rig.controller().move, 0, 2))
     with pytest.raises(Maybe, match="another change came first"):
         await controller.repair(Repair(RECOVERY, 1, 2, (2,), ""), first.leave([2]), b"r")
     await controller.init_controller()
@@ -264,8 +264,8 @@ async def test_tasks_that_are_added_during_a_cleanup_are_not_lost(rig):
     rig[3].down = True
     late = [CleanupTask(3, shard, 2) for shard in range(2)]
     other = rig.controller()
-    other.store.before(CLEANED, partial(rig.controller().cleaner.add_tasks, {late[0]}))
-    controller.store.before(CLEANED, partial(other.cleaner.add_tasks, {late[1]}))
+    other.records.store.before(CLEANED, partial(rig.controller().cleaner.add_tasks, {late[0]}))
+    controller.records.store.before(CLEANED, partial(other.cleaner.add_tasks, {late[1]}))
     assert not await controller.cleaner.clean()
     assert (await controller.cleaner.read_cleanup())[0] == (2, frozenset(late))
 
@@ -276,8 +276,10 @@ async def test_tokens_that_are_granted_at_the_same_time_all_count_towards_the_li
         return lambda grants: grants.update({name: Grant(name, bytes(32), Role.READ, 0) for name in names})
 
     controller = rig.controller()
-    controller.store.before("tokens", partial(change_tokens, rig.controller(), grant(*map(str, range(1, TOKENS_MAX)))))
-    await change_tokens(controller, grant("last"))
+    controller.records.store.before(
+        "tokens", partial(change_tokens, rig.controller().records, grant(*map(str, range(1, TOKENS_MAX))))
+    )
+    await change_tokens(controller.records, grant("last"))
     with pytest.raises(Refused, match=f"{TOKENS_MAX} tokens already"):
-        await change_tokens(controller, grant("one more"))
-    assert len(await read_tokens(controller)) == TOKENS_MAX
+        await change_tokens(controller.records, grant("one more"))
+    assert len(await read_tokens(controller.records)) == TOKENS_MAX

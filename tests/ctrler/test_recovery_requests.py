@@ -10,7 +10,7 @@ import trio
 
 from shardkv.ctrler import api
 from shardkv.ctrler.cleanup import Cleaner
-from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.records import Records
 from shardkv.ctrler.recovery import OtherRecovery
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Refused
@@ -118,7 +118,7 @@ def test_a_cancel_frees_the_groups_and_the_cancelled_command_does_not_succeed(st
 
 
 def test_a_recovery_is_not_posted_while_its_cancel_is_being_stored(monkeypatch):
-    create = Controller.create
+    create = Records.create
 
     async def slow_create(*args):
         await trio.sleep(0.9)
@@ -127,7 +127,7 @@ def test_a_recovery_is_not_posted_while_its_cancel_is_being_stored(monkeypatch):
     async def body(cluster, stack):
         old, _ = await two_copies(cluster, stack)
         await stop_at("retired", cluster, old)
-        monkeypatch.setattr(Controller, "create", slow_create)
+        monkeypatch.setattr(Records, "create", slow_create)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel, cluster)
             with pytest.raises(Refused, match="cancelled before it began"):

@@ -50,7 +50,7 @@ async def test_the_last_group_leaves_only_if_it_shows_that_it_is_empty(rig, repl
 @on_fakes
 async def test_a_key_that_comes_after_that_look_keeps_all_shards_at_the_last_group(rig):
     controller = await rig.cluster(1)
-    controller.store.after(NEXT, partial(rig[1].fill, 2))
+    controller.records.store.after(NEXT, partial(rig[1].fill, 2))
     with pytest.raises(Refused, match=r"groups \[1\] still hold keys"):
         await controller.leave([1])
     assert await rig.owners() == (1, 1, 1, 1)
@@ -372,7 +372,7 @@ async def test_only_some_shards_move_at_a_time_and_none_begins_after_a_refusal(r
     rig.shards = 2 * MOVES_AT_ONCE + 4
     controller = await rig.cluster(1)
     rig[2].before(InstallChunk, *[trio.sleep_forever] * (MOVES_AT_ONCE - 1), *[error(Code.STALE, 9)])
-    controller.store.before_get("config/000000000000002", silence)
+    controller.records.store.before_get("config/000000000000002", silence)
     with pytest.raises(KvError):
         await controller.join(at(2))
     assert len(rig[2].got(InstallChunk)) == MOVES_AT_ONCE
@@ -389,7 +389,7 @@ async def test_many_empty_shards_share_one_record_and_all_their_groups_work_at_o
         rig[gid].before(Install, partial(trio.sleep, 1))
     with trio.fail_after(1.5):
         controller = await rig.cluster(*gids)
-    assert controller.store.written.count(NEXT) == 2
+    assert controller.records.store.written.count(NEXT) == 2
     assert [len(rig[gid].got(InstallChunk)) for gid in gids] == [1] * len(gids)
 
 
@@ -429,10 +429,10 @@ async def test_a_group_that_has_left_and_is_silent_delays_one_cleanup_once_and_c
     with pytest.raises(Refused, match="must leave first"):
         await controller.cleaner.forget(3)
     await controller.cleaner.forget(2)
-    controller.store.written.clear()
+    controller.records.store.written.clear()
     await controller.cleaner.forget(2)
     assert await controller.cleaner.clean()
-    assert CLEANED not in controller.store.written
+    assert CLEANED not in controller.records.store.written
 
 
 @on_fakes

@@ -47,7 +47,7 @@ def test_a_shard_is_not_installed_in_a_group_that_has_one_of_the_addresses() -> 
             await cluster.start_group(gid).wait_leader()
         client = cluster.client()
         await client.put("a", b"old")
-        store = first.controller.store = DiesBeforeTheEnd(first.controller.store, config_key(2))
+        store = first.controller.records.store = DiesBeforeTheEnd(first.controller.records.store, config_key(2))
         with store.scope:
             await first.controller.join({3: ("server-2-0", "server-3-1", "server-3-2")})
         assert store.scope.cancelled_caught

@@ -433,8 +433,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.controller",
-                "            version = await self.store.put(NEXT, pack_change(change), state.next_version)\n            POST",
-                "            version = await self.store.put(NEXT, pack_change(change), (await self._next())[1])\n            POST",
+                "            version = await self.records.store.put(NEXT, pack_change(change), state.next_version)\n            POST",
+                "            version = await self.records.store.put(NEXT, pack_change(change), (await self.records._next())[1])\n            POST",
             ),
         ),
     ),

@@ -132,7 +132,7 @@ async def announce(controller: Controller, source: str, groups: Groups) -> Group
     `features.DUE_WORK`. Returns the groups with which it has begun. Raises `Refused` if `groups` lack one: two would get
     the same shard."""
     while True:
-        value, version = await controller.get(RESTORING)
+        value, version = await controller.records.get(RESTORING)
         begun, gids = unpack_restoring(value)
         if begun == source:
             if missing := set(gids) - groups.keys():
@@ -142,7 +142,7 @@ async def announce(controller: Controller, source: str, groups: Groups) -> Group
                 )
             return {gid: groups[gid] for gid in gids}
         with suppress(VersionMismatch, NoKey, Maybe):
-            await controller.store.put(RESTORING, pack_restoring(source, groups), version)
+            await controller.records.store.put(RESTORING, pack_restoring(source, groups), version)
 
 
 async def publish(
@@ -191,7 +191,7 @@ async def _jump(
 ) -> None:
     """Make a repair that moves nothing (`shardkv.ctrler.repairs`), and put it in force. The cluster's controllers would
     finish it, too, but only when they next look."""
-    store = controller.store
+    store = controller.records.store
     while (state := await controller.read_state()).current.num < num:
         change = state.running
         with suppress(VersionMismatch, NoKey, Maybe):
@@ -204,6 +204,7 @@ async def _jump(
                 past = PastConfig(change.config, b"", change.time_ms, wall_ms())
                 with suppress(VersionMismatch):
                     await store.put(config_key(num), pack_past(past), 0)
-                await store.put(CURRENT, pack_config((await controller.past(num)).config), state.current_version)
+                past = await controller.records.past(num)
+                await store.put(CURRENT, pack_config(past.config), state.current_version)
             else:
                 await trio.sleep(LOOK_S)

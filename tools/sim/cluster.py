@@ -434,7 +434,7 @@ class SimCluster(CrashableGroups):
         await controller.init_config({1: self._servers(1)})
         if self._world.net._real:  # real peers get the tokens of programs from the controllers
             grants = {role.name: Grant(role.name, TOKENS[role].verifier, role, 0) for role in (Role.READ, Role.WRITE)}
-            await change_tokens(controller, lambda known: known.update(grants))
+            await change_tokens(controller.records, lambda known: known.update(grants))
         return (await controller.current())[0]
 
 

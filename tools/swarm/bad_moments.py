@@ -128,7 +128,7 @@ async def overtake_a_controller(scene: Scene, *, arrives: bool) -> None:
         await scene.controller.move(shard, source)
 
     slow = scene.cluster._controller().controller
-    slow.store = _SlowPost(slow.store, there_and_back, arrives=arrives)
+    slow.records.store = _SlowPost(slow.records.store, there_and_back, arrives=arrives)
     num = await slow.move(shard, target)
     config, _ = await scene.controller.current()
     assert config.shards[shard] == (source if arrives else target), (
@@ -225,7 +225,7 @@ async def freeze_as_a_write(scene: Scene) -> None:
 async def write_before_the_last_leave(scene: Scene) -> None:
     """All groups are empty when they are to leave, but a key is written before the change is posted. It must stay."""
     slow = scene.cluster._controller().controller
-    slow.store = _SlowPost(slow.store, partial(create, scene.cluster, "drill"), arrives=False)
+    slow.records.store = _SlowPost(slow.records.store, partial(create, scene.cluster, "drill"), arrives=False)
     with suppress(Refused):
         await slow.leave(scene.alive)
     assert (await scene.controller.current())[0].groups, "the last group has left with a key"

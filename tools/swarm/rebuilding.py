@@ -236,14 +236,14 @@ class Rebuilding:
     async def _count_up(self, controller: Controller, config: ShardConfig) -> ShardConfig:
         groups = {gid: tuple(names) for gid, names in addresses_of(self._old).items() if gid in self._alive}
         ahead = ShardConfig(config.num + 1000, config.shards, groups)
-        past = (await controller.past(1))._replace(config=ahead)
+        past = (await controller.records.past(1))._replace(config=ahead)
         for gid, addresses in addresses_of(self._old).items():
             await controller.directory.report(gid, addresses)
         records = {CLEANED: pack_cleanup(Cleanup(ahead.num, frozenset())), config_key(ahead.num): pack_past(past)}
         for key, value in {**records, CURRENT: pack_config(ahead)}.items():
-            while (stored := await controller.get(key))[0] != value:
+            while (stored := await controller.records.get(key))[0] != value:
                 with suppress(KvError):
-                    await controller.store.put(key, value, stored[1])
+                    await controller.records.store.put(key, value, stored[1])
         return ahead
 
     async def _moved(self, config: ShardConfig) -> bool:

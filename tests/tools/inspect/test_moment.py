@@ -90,7 +90,7 @@ def play(tmp_path_factory, last=b"new"):
         cluster = SimCluster(world, shards=2, service=True)
         for gid in (0, 1, 2):
             cluster.group(gid).start()
-        ctrl, kv, records = cluster.controller_client(), cluster.client(), cluster._controller().controller
+        ctrl, kv, records = cluster.controller_client(), cluster.client(), cluster._controller().controller.records
         await ctrl.init({gid: cluster._servers(gid) for gid in (1, 2)}, deadline_s=30.0)
         grants = {name: Grant(name, name.encode() * 8, Role.ADMIN, 1) for name in ("kept", "gone")}
         await change_tokens(records, lambda has: has.update(grants))

@@ -100,9 +100,11 @@ class Restore(Source):
         controller = outside_controller(rpc, manifest)
         with trio.move_on_after(self._deadline_s) as waiting:
             if self.grants and unfinished:  # later they may have been removed
-                await change_tokens(controller, lambda has: has.update({one.name: one for one in self.grants} | has))
+                await change_tokens(
+                    controller.records, lambda has: has.update({one.name: one for one in self.grants} | has)
+                )
             if self.grants:
-                self.grants = tuple(sorted({*self.grants} & {*await read_tokens(controller)}))
+                self.grants = tuple(sorted({*self.grants} & {*await read_tokens(controller.records)}))
             if unfinished:
                 await publish(controller, config, groups, wall_ms, self._keys.totals.header.begun)
         if waiting.cancelled_caught:
