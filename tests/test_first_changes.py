@@ -56,6 +56,21 @@ done = CliRunner().invoke(cli, "init --out two --ctrl 127.0.0.1:1 --group 127.0.
 assert done.exit_code == 0 and "lag_s = 90" in Path("two/cluster.toml").read_text(), done.output
 assert raft_config(read_settings(Path("two/server-1-0.toml"))).lag_s == 90
 assert ProcessCluster(Path("three"), lag_s=7).layout.local_manifest().lag_s == 7
+
+from shardkv.ctrler.config_store import FORMAT, pack_change, unpack_change
+from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.types import LEVEL
+from shardkv.tools.sim.cluster import start_cluster
+from shardkv.tools.sim.world import simulate
+
+async def read_the_first_change(world):
+    cluster = await start_cluster(world, groups=1, replicas=1)
+    change = (await cluster._controller().controller.read_state()).change
+    assert change.level == LEVEL
+    old = dumps([FORMAT, change.config.to_json(), b"id", b"nonce", 7, [0], 0])
+    assert unpack_change(old).level == 0 and pack_change(unpack_change(old)) == old
+
+simulate(read_the_first_change)
 """
 
 
@@ -84,6 +99,11 @@ def changed(text: str, statement: str) -> str:
         case ["a", "new", "case", "in", name]:
             (method,) = (node for node in ast.walk(ast.parse(text)) if getattr(node, "name", "") == name)
             lines.insert(method.end_lineno, indent(statement.partition("\n")[2], "        "))
+        case ["at", "the", "start", "of", name]:
+            (method,) = (node for node in ast.walk(ast.parse(text)) if getattr(node, "name", "") == name)
+            lines.insert(
+                method.body[0 if ast.get_docstring(method) is None else 1].lineno - 1, indent(statement, " " * 8)
+            )
         case ["instead", "of", "the", "old", "one"]:
             old = named(re.search(r"\w+(?=\(| =)", statement)[0])
             lines[old.lineno - 1 : old.end_lineno] = [statement]
