@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.inner_pytest import run_pytest
+from tests.support.samples import assert_is_excerpt
 
 DOCS = Path(__file__).parents[3] / "docs"
 STEP = re.compile(r"(?:(?:Save it as|Change) `(\S+)`:\n\n)?^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -38,6 +39,6 @@ def test_the_page_is_true(tmp_path: Path, names: str, count: int) -> None:
             done = run_pytest(tmp_path, *command.split()[1:])
             assert done.returncode == (comment == "fails"), done.stdout
             commands, said = commands + 1, done.stdout
-        if kind == "text":  # the end of a failure; the page leaves out the first packets
-            assert set(block.splitlines()) <= set(said.splitlines()), said
+        if kind == "text":
+            assert_is_excerpt(block, said)
     assert commands == count

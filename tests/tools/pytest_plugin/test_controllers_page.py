@@ -1,0 +1,26 @@
+"""The failure that docs/testing/controllers.md shows is the report of a real simulated run."""
+
+import re
+
+import pytest
+
+from tests.support.inner_pytest import run_pytest
+from tests.support.pages import ROOT, SAVED, blocks
+from tests.support.samples import assert_is_excerpt
+
+PAGE = (ROOT / "docs/testing/controllers.md").read_text(encoding="utf-8")
+
+
+def without_trace(report):
+    """The hash changes with any byte of a message, and explains nothing to the reader."""
+    return re.sub(r"trace \w+", "trace", report).replace("PYTHONHASHSEED=0 ", "")
+
+
+@pytest.mark.slow
+def test_the_sample_failure_is_real(tmp_path):
+    (tmp_path / "test_lost.py").write_text(dict(SAVED.findall(PAGE))["test_lost.py"])
+    (sample,) = [block for block in blocks(PAGE, "text") if "AssertionError" in block]
+    done = run_pytest(
+        tmp_path, "test_lost.py", "-k", "[sim", "--tb=short", f"--basetemp={tmp_path / 'runs'}", others=True
+    )
+    assert_is_excerpt(without_trace(sample), without_trace(done.stdout))
