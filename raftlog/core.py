@@ -37,6 +37,7 @@ from typing import Any, assert_never
 
 from shardkv.raftlog import election, failover, follower, leadership, member_rules, rollback
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
     AppendEntries,
@@ -158,6 +159,7 @@ class RaftCore:
             return
         if not leadership.has_quorum(state, state.role, now):
             state.mark("check-quorum")
+            state.note(NO_MAJORITY_HEARD)
             state.follow(None, now)
 
     def end_idle(self, now: float) -> bool:
@@ -257,6 +259,7 @@ class RaftCore:
             case TransferNow():
                 if state.may_lead and now >= state.quiet_until and not isinstance(state.role, Leader):
                     state.mark("transfer received")
+                    state.last_leader = (state.term, sender)
                     election.campaign(state, now, pre=False, transfer=True)
             case LeaderLost():
                 failover.on_leader_lost(state, sender, message, now)

@@ -13,6 +13,7 @@ from __future__ import annotations
 from shardkv.raftlog import features
 from shardkv.raftlog.follower import end_idle
 from shardkv.raftlog.group_clock import VoterTime
+from shardkv.raftlog.journal_lines import Cause
 from shardkv.raftlog.messages import RequestVote, VoteReply
 from shardkv.raftlog.state import Candidate, CoreState, Follower, Leader
 from shardkv.raftlog.types import PeerId
@@ -29,15 +30,30 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
         state.note("pre-candidate")
         _ask(state, candidate)
         return won(state)
+    cause, leader = _cause(state, transfer)
     state.set_term(state.term + 1)
     state.reset_election_timer(now)
     state.vote = state.me
     state.voters = {}
     state.role = candidate
     state.note("candidate")
+    state.note(cause.value, leader)
     _ask(state, candidate)
     state.durability.hold(state.term, 0, None)  # our own vote counts when it is durable
     return False
+
+
+def _cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
+    """Say why this peer is about to leave its term for an election, and who leads that term, if this peer knows."""
+    if state.last_leader is None:
+        return Cause.START, None
+    term, leader = state.last_leader
+    if term != state.term:
+        return Cause.TIMEOUT, None
+    if transfer:
+        return Cause.HAND_OVER, leader
+    dead = state.loss.lost and state.loss.without_lease == state.last_leader
+    return Cause.DEAD_LEADER if dead else Cause.TIMEOUT, leader
 
 
 def _ask(state: CoreState, candidate: Candidate) -> None:

@@ -52,6 +52,7 @@ def become_leader(state: CoreState, now: float) -> None:
     state.role = leader
     state.terms_without_leader = 0
     state.note("leader", state.me)
+    state.last_leader = (state.term, state.me)
     refresh_members(state, leader, now)
     append_empty(state, leader)
 

@@ -786,10 +786,14 @@ class Node:
         self.core.applied(self.rsm.applied.index)
         return True
 
+    def note(self, name: str) -> None:
+        """Add a line to the journal. It is written with the next save, and causes none."""
+        self._note([JournalEvent(name, self.core.state.term, None)])
+
     def _note(self, events: Sequence[JournalEvent]) -> None:
         time_ms, boot = self.wall_ms(), self.core.state.boot
         self._journal.extend(JournalRecord(time_ms, boot, e.name, e.term, e.peer) for e in events)
-        del self._journal[:-256]
+        del self._journal[128:-128]  # a peer that is cut off saves nothing, and its first lines say how that began
         if self.on_fork is not None and any(event.name == FORKED for event in events):
             self.on_fork(self.core.state.forked)
 
@@ -879,7 +883,7 @@ class Node:
     def state_dropped(self) -> None:
         """See `SnapshotHost.state_dropped`."""
         self.rsm.reopen()
-        self._note([JournalEvent("state dropped", self.core.state.term, None)])
+        self.note("state dropped")
         self._ring()
 
     def begin_install(self, at: LogId) -> bool:
@@ -890,7 +894,7 @@ class Node:
         """See `SnapshotHost.journal_with`."""
         if self._stopping:  # the next start knows a clean stop by the last line
             return []
-        self._note([JournalEvent(name, self.core.state.term, None)])
+        self.note(name)
         journal, self._journal = self._journal, []
         return journal
 

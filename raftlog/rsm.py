@@ -39,6 +39,7 @@ import trio
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.hooks import hooks_of
+from shardkv.raftlog.journal_lines import COMPACTED
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Applied,
@@ -52,6 +53,7 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.sessions import SESSIONS_MAX, Sessions
 from shardkv.raftlog.storage import (
+    JournalRecord,
     SlotEngine,
     check_level,
     read_applied,
@@ -324,6 +326,8 @@ class _Node(Protocol):
     @property
     def snapshot_pin(self) -> int | None: ...
     def wake(self) -> None: ...
+    def note(self, name: str) -> None: ...
+    def journal_with(self, name: str) -> list[JournalRecord]: ...
 
 
 class Backlog:
@@ -531,7 +535,17 @@ class Maintenance:
             self.compact()  # a flush may have ended meanwhile, and an idle group has no later one
             node.wake()
 
-        node.log.submit(partial(write_compaction, base=base, membership=membership, first=first), compacted, COMPACT)
+        journal = self._journal_of_compaction(index) if index > log.base.index else []
+        job = partial(write_compaction, base=base, membership=membership, first=first, journal=journal)
+        node.log.submit(job, compacted, COMPACT)
+
+    def _journal_of_compaction(self, index: int) -> list[JournalRecord]:
+        """Return the journal lines to write with a compaction. Waiting lines go first, to keep the order. If they may tell
+        of a term or a vote that is not durable yet, all lines wait for a save."""
+        if self._node.core.state.durability.hard_durable:
+            return self._node.journal_with(f"{COMPACTED}{index}")
+        self._node.note(f"{COMPACTED}{index}")
+        return []
 
     def _keep_from(self, index: int) -> int:
         """The first entry that stays on the disk if the log begins after `index`. Entries after a snapshot that is

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.group_clock import VoterTime
+from shardkv.raftlog.journal_lines import PAUSED
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.messages import AppendEntries, Envelope, Message
 from shardkv.raftlog.types import ZERO, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, RaftRole
@@ -477,6 +478,9 @@ class CoreState:
     incarnation: int | None = None
     """The incarnation of this peer's disk. The node sets it once, before any input."""
 
+    last_leader: tuple[int, PeerId] | None = None
+    """The term and the number of the last leader known since the start, which may be this peer. Only the journal needs it."""
+
     def __init__(self, me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> None:
         hard = initial.hard
         self.me = me
@@ -542,10 +546,20 @@ class CoreState:
         """Set the time. While a save is under way, the node calls at least every `election_min_s` (see
         `RaftCore.deadline`). A gap of twice that means that this process did not run. Then its disk did not work
         either, so the gap does not count as time of the save."""
-        gap, since = now - self.now, self.durability.in_flight_since
-        if since is not None and gap > 2 * self.config.election_min_s:
-            self.durability.in_flight_since = since + gap
+        gap = now - self.now
+        if gap > self.config.heartbeat_s:
+            since = self.durability.in_flight_since
+            if since is not None and gap > 2 * self.config.election_min_s:
+                self.durability.in_flight_since = since + gap
+            self._note_pause(now)
         self.now = now
+
+    def _note_pause(self, now: float) -> None:
+        """Tell the journal if this peer leads, and has overslept its heartbeat by enough for a follower to time out."""
+        if isinstance(self.role, Leader):
+            late_s = now - max(self.role.next_heartbeat, self.now)
+            if late_s > self.config.election_min_s - self.config.heartbeat_s:
+                self.note(f"{PAUSED}{round(1000 * late_s)}")
 
     # --- facts ---------------------------------------------------------------------------------------------------
 
@@ -691,6 +705,8 @@ class CoreState:
         if not isinstance(role, Follower) or role.leader != leader:
             if leader is not None or not isinstance(role, Follower):
                 self.note("follow", leader)
+            if leader is not None:
+                self.last_leader = (self.term, leader)
             self.role = Follower(leader)
         if not isinstance(role, Follower):
             self.reset_election_timer(now)

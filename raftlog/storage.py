@@ -48,6 +48,7 @@ from shardkv.raftlog.codec import (
     unpack_membership,
 )
 from shardkv.raftlog.group_clock import StoredTime
+from shardkv.raftlog.journal_lines import COMPACTED, COMPACTED_OFTEN
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
@@ -391,19 +392,35 @@ JOURNAL_MAX = 4096
 
 
 def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
-    """Add lines to the journal, and delete the oldest ones if there are more than `JOURNAL_MAX`."""
+    """Add lines to the journal, and delete the oldest ones if there are more than `JOURNAL_MAX`. Of many compactions in a
+    row, only the first and the last keep a line. Otherwise a busy peer would soon forget its starts and elections."""
     if not records:
         return
     number = _journal_end(txn)
     owner = owner_of(txn)
     for record in records:
-        number += 1
-        row = [record.time_ms, record.boot, record.name, record.term, record.peer]
+        name = record.name
+        if name.startswith(COMPACTED) and _is_compaction(txn, number) and _is_compaction(txn, number - 1):
+            txn.delete("journal", index_key(number))
+            name = name.replace(COMPACTED, COMPACTED_OFTEN)
+        else:
+            number += 1
+        row = [record.time_ms, record.boot, name, record.term, record.peer]
         if owner is not None:
             row.append(owner[1])  # its incarnation
         txn.put("journal", index_key(number), dumps(row), append=True)
     if number > JOURNAL_MAX:
         txn.delete_range("journal", index_key(1), index_key(number - JOURNAL_MAX + 1))
+
+
+def _is_compaction(txn: ReadTxn, number: int) -> bool:
+    """Whether the journal has a readable line with this number that records a compaction."""
+    key = index_key(number)
+    try:
+        payload = txn.get("journal", key) if number else None
+        return payload is not None and journal_record(key, payload).name.startswith((COMPACTED, COMPACTED_OFTEN))
+    except CorruptRecord:
+        return False
 
 
 def _journal_end(txn: ReadTxn) -> int:
@@ -419,9 +436,12 @@ COMPACTION_ROWS = 4096
 """The most entries that one transaction deletes. Votes and acknowledgements wait until it is done."""
 
 
-def write_compaction(txn: WriteTxn, base: LogId, membership: Membership, first: int | None = None) -> bool:
+def write_compaction(
+    txn: WriteTxn, base: LogId, membership: Membership, first: int | None = None, journal: Sequence[JournalRecord] = ()
+) -> bool:
     """Make `base` the log's base, and delete entries below `first` (by default up to the base). Deletes at most
-    `COMPACTION_ROWS` entries, the oldest ones. True if none is left to delete."""
+    `COMPACTION_ROWS` entries, the oldest ones. True if none is left to delete. Also writes the lines of `journal`."""
+    write_journal(txn, journal)
     write_base(txn, base, membership)
     stop = index_key(base.index + 1 if first is None else first)
     return txn.delete_range("entries", b"", stop, limit=COMPACTION_ROWS) < COMPACTION_ROWS

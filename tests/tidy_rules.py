@@ -58,7 +58,7 @@ PURE_MODULES: dict[str, frozenset[str]] = {
             *("shardkv.raftlog.rollback", "shardkv.raftlog.member_rules", "shardkv.raftlog.failover"),
             *("shardkv.raftlog.leadership", "shardkv.raftlog.core", "shardkv.raftlog.invariants"),
             *("shardkv.raftlog.window", "shardkv.raftlog.incarnations"),
-            *("shardkv.raftlog.group_clock", "shardkv.raftlog.features"),
+            *("shardkv.raftlog.group_clock", "shardkv.raftlog.features", "shardkv.raftlog.journal_lines"),
         ),
         frozenset(),
     ),

@@ -233,6 +233,7 @@ class Node:
         elif self.awaited and state.commit >= self.awaited[0].index:
             made, self.awaited = self.awaited, None
         state.marks, state.leader_heard, state.election_deadline = {}, LONG_AGO, NEVER
+        vars(state).pop("last_leader", None)  # no rule reads it, and it would tell equal states apart
         return sent, made
 
     def _settle(self, before):

@@ -54,7 +54,7 @@ def test_a_candidate_asks_again_only_those_that_are_silent_and_not_before_its_ow
     assert lone.told(RequestVote) == [3, 4]
     lone.saves = False
     lone.hear(3, VoteReply(2, True, pre=True))
-    assert lone.notes == ["candidate"] and not lone.wait(0.25)
+    assert lone.notes == ["candidate", "election cause: start"] and not lone.wait(0.25)
     lone.saves = True
     assert len(lone.settle()) == 4
 

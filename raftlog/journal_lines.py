@@ -1,0 +1,37 @@
+"""The names of the journal lines that say why something happened to a peer.
+
+A peer's journal is its record of starts, votes and changes of role, which `shardkv inspect` shows. The names below are on
+disk, so they never change. Older releases refuse a line with more items, but accept any name and show it as it is. So each
+fact is a line of its own, and a number is part of the name.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class Cause(StrEnum):
+    """Why a peer asks for votes, as far as the peer itself can tell. This line follows each line "candidate". Its `peer` is
+    the leader of the term before, or None if the candidate knew no leader of that term."""
+
+    TIMEOUT = "election cause: timeout"
+    """The candidate has heard no leader for its election timeout, and none of the other causes applies."""
+    DEAD_LEADER = "election cause: dead leader"
+    """The connection to the leader broke, and the candidate could not connect again."""
+    HAND_OVER = "election cause: hand-over"
+    """The leader has told the candidate to take over."""
+    START = "election cause: start"
+    """The candidate has neither heard a leader nor been one since its process started."""
+
+
+NO_MAJORITY_HEARD = "heard no majority"
+"""A leader steps down because too few of its followers answer. The line "follow" comes next."""
+
+PAUSED = "paused for ms: "
+"""A leader did not run for so long that a follower may have timed out. The name ends with how late its heartbeat was."""
+
+COMPACTED = "compacted up to "
+"""The log was compacted. The name ends with the index of the last entry that was removed."""
+
+COMPACTED_OFTEN = "compacted repeatedly, now up to "
+"""As `COMPACTED`, but the line also stands for earlier compactions since the line before it."""
