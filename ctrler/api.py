@@ -223,13 +223,13 @@ class RecordedRecovery(NamedTuple):
 class Overview(NamedTuple):
     """What the controllers know beside the configuration. `due` is what must come instead of a first change
     (`shardkv.ctrler.first_change`), and `source` names the backup if that is a restore. `peers` are those of the members, as
-    last reported; without a configuration, those that have had shards and have called. The `nameless` members should have
+    last reported; without a configuration, those that have had shards and have called. The listed members should have
     an identity, and have none yet (`shardkv.ctrler.identities`)."""
 
-    due: str
+    pending_work: str
     source: str
     peers: Addresses
-    nameless: tuple[int, ...]
+    groups_without_identity: tuple[int, ...]
 
 
 def _checked_text(value: Any) -> str:
@@ -257,7 +257,7 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
     return RecoveryRequest(request, tuple(checked_gids(lost)), tuple(map(checked_gid, array(targets))), named, empty)
 
 
-def _retirement(args: list[Any]) -> list[Any]:
+def _retire_fields(args: list[Any]) -> list[Any]:
     """Check the arguments of RETIRE, and return the fields of `RetireGroups`. Earlier releases send only the first two."""
     gids, arrived, *asked = array(args, 3 if args[2:] else 2)
     return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
@@ -275,7 +275,7 @@ def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
     return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
 
 
-def _recovery(args: list[Any]) -> list[Any]:
+def _recover_fields(args: list[Any]) -> list[Any]:
     """Check the arguments of RECOVER, and return the fields of `Recover`: the request id and a `RecoveryOrder`."""
     request, lost, peers, highest, held, text = array(args, 6)
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in (array(pair, 2) for pair in array(held))}
@@ -284,7 +284,7 @@ def _recovery(args: list[Any]) -> list[Any]:
     return [checked_request(request), order]
 
 
-def _standing(args: list[Any]) -> list[Any]:
+def _standing_fields(args: list[Any]) -> list[Any]:
     """The reply is never BAD_REQUEST, by which peers know the controllers of earlier releases. The names of a
     controller are dropped."""
     try:
@@ -331,18 +331,18 @@ METHODS: Methods = {
     Control.TOKENS: _row(Role.ADMIN, ListTokens, ignored),
     Control.GRANT: _row(Role.ADMIN, GrantToken, lambda args: [checked_grant([*array(args, 3), 0])]),
     Control.WITHDRAW: _row(Role.ADMIN, WithdrawToken, each(_token_name)),
-    Control.RETIRE: _row(Role.ADMIN, RetireGroups, _retirement),
+    Control.RETIRE: _row(Role.ADMIN, RetireGroups, _retire_fields),
     Control.PASS_ON: _row(Role.ADMIN, PassOn, each(checked_gid, typed(bytes, "a command"))),
     Control.REPORT: _row(Role.PEER, ReportAddresses, each(checked_gid, checked_names)),
     Control.MEMBERS: _row(Role.PEER, ReportMembers, each(checked_gid, checked_names, list_of(_PEER), _PEER)),
-    Control.STANDING: _row(Role.PEER, GetStanding, _standing),
+    Control.STANDING: _row(Role.PEER, GetStanding, _standing_fields),
     Control.INIT: _row(Role.ADMIN, Init, each(checked_request, checked_groups)),
     Control.JOIN: _row(Role.ADMIN, Join, each(checked_request, checked_groups)),
     Control.LEAVE: _row(Role.ADMIN, Leave, each(checked_request, checked_gids)),
     Control.MOVE: _row(Role.ADMIN, MoveShard, each(checked_request, checked_shard, checked_gid)),
     Control.UPGRADE: _row(Role.ADMIN, Upgrade, each(checked_request, checked_level)),
     Control.REBUILD: _row(Role.ADMIN, RebuildConfig, each(checked_request, checked_peers, list_of(checked_gid))),
-    Control.RECOVER: _row(Role.ADMIN, Recover, _recovery),
+    Control.RECOVER: _row(Role.ADMIN, Recover, _recover_fields),
 }
 """The calls that a peer of group 0 answers (`shardkv.methods`)."""
 
@@ -409,7 +409,7 @@ def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
     return [RecordedRecovery(checked_recovery_request(asked), num, done) for asked, num, done in rows]
 
 
-def _only_change(status: Mapping[str, Any]) -> bytes | int:
+def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
     """What a cancel without a request means: the running change, or else the one unfinished recovery."""
     if status["next"] != status["current"]:
         return int(status["next"])
@@ -537,7 +537,7 @@ class ControllerClient:
         is. An unfinished recovery counts as a change. Raises `Refused` if there is no such change."""
         wanted: bytes | int | None = request
         if wanted is None:  # name the change, or a repeat of this call could cancel the next one
-            wanted = _only_change(await self.status(deadline_s=deadline_s))
+            wanted = _change_to_cancel(await self.status(deadline_s=deadline_s))
         return number_of(await self._call(Control.CANCEL, [wanted, accept_loss], 1, deadline_s))
 
     async def request_state(
@@ -623,9 +623,9 @@ async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE
         return Overview("", "", {}, ())
     if reply.code is not Code.OK:
         raise Refused(reason_of(reply))
-    due, source, peers, nameless = reply.fields
-    gids = tuple(map(checked_gid, array(nameless)))
-    return Overview(_checked_text(due), _checked_text(source), checked_peers(peers), gids)
+    pending, source, peers, without_identity = reply.fields
+    gids = tuple(map(checked_gid, array(without_identity)))
+    return Overview(_checked_text(pending), _checked_text(source), checked_peers(peers), gids)
 
 
 async def retire(

@@ -38,7 +38,7 @@ class Cleaner:
         self._repairs = repairs
         self.configs: dict[int, ShardConfig] = {}  # by number: the ones that the next cleanup needs
         self.groups: dict[int, ShardGroup] = {}  # the groups of the last change
-        self.silent: set[int] = set()  # the groups that did not answer the last cleanup
+        self.unreachable: set[int] = set()  # the groups that did not answer the last cleanup
 
     async def read_cleanup(self) -> tuple[Cleanup, int]:
         """What is left to clean up, and the version of that record."""
@@ -54,7 +54,7 @@ class Cleaner:
         before are skipped.
         """
         if not after_change:
-            self.silent.clear()
+            self.unreachable.clear()
             self.groups = {}
         if current is None:
             current = (await self._records.current(newest=False))[0].num
@@ -103,13 +103,13 @@ class Cleaner:
         async def shard_of(group: ShardGroup, changes: Sequence[CleanupTask]) -> None:
             async with room:
                 for one in changes:  # in the order of their numbers: a copy is revoked under the number that brought it
-                    if group.gid in self.silent:
+                    if group.gid in self.unreachable:
                         return
                     try:
                         if await finish_cleanup(group, one, DELETE_S):
                             done.add(one)
                     except Unavailable:
-                        self.silent.add(group.gid)
+                        self.unreachable.add(group.gid)
 
         gids = sorted({task.gid for task in tasks})
         groups = {gid: self.groups.get(gid) or await self._directory.group(gid) for gid in gids}

@@ -54,13 +54,13 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory, GroupOf, server_names
-from shardkv.ctrler.fan_out import in_turns
-from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, refuse_a_past
+from shardkv.ctrler.fan_out import in_batches
+from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORING, pending_work, require_unused_groups
 from shardkv.ctrler.groups import held_shards
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, MoveStep, SourceEmptied, UnexpectedReply
 from shardkv.ctrler.records import ConfigState, Records, num_of
 from shardkv.ctrler.refusals import cancelled_text
-from shardkv.ctrler.repairs import REBUILD, REPAIRS, Repairs, pack_repairs, require_living, unpack_repairs
+from shardkv.ctrler.repairs import REBUILD, REPAIRS, Repairs, pack_repairs, require_no_lost_groups, unpack_repairs
 from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
@@ -75,7 +75,7 @@ POST = remote_step("config.next", "the next configuration is posted")
 RECORD = remote_step("config.record", "a configuration goes into the history")
 ENFORCE = remote_step("config.current", "a configuration comes into force")
 
-ITSELF_S = 0.5
+CONFIRM_GROUP_S = 0.5
 """How long a new group may take to confirm that it is the right one."""
 
 
@@ -108,7 +108,7 @@ class Controller:
     * `cleans`: whether a change returns only after the old copies are deleted. Otherwise call `clean` afterwards.
     * `level`: the cluster's level. It must not rise while a change runs (`shardkv.ctrler.upgrade`).
     * `repairs`: the record `repairs` as the store has it now. Without it there is no rebuild and no recovery.
-    * `heard`: the groups that have said that they have had shards. Without it the first change does not look for a past.
+    * `used_groups`: the groups that have said that they have had shards. Without it the first change checks none.
     * `renewed`: whether `shardkv ctrl renew` has made the store.
     * `warn`: gets a line for the log when a live copy falls back to a frozen one.
     """
@@ -127,7 +127,7 @@ class Controller:
         cleans: bool = True,
         level: Callable[[], int] = lambda: LEVEL,
         repairs: Callable[[], Repairs] = Repairs,
-        heard: Collection[int] | None = None,
+        used_groups: Collection[int] | None = None,
         renewed: bool = False,
         warn: Callable[[str], None] = lambda line: None,
     ) -> None:
@@ -137,7 +137,7 @@ class Controller:
         self.cleaner = Cleaner(self.records, self.directory, repairs)
         self._renewed = renewed
         self.repairs = repairs
-        self._heard = heard
+        self._used_groups = used_groups
         self._level = level
         self.shards = shards
         self._nonce = nonce
@@ -199,8 +199,10 @@ class Controller:
             async with self.records.recording_refusal(request):
                 if (new := await self._plan(make, state.current)) is None:
                     return state.current.num
-                async with self.directory.placing(*new_groups):
-                    await in_turns(sorted(new_groups.items()), lambda joining: self.directory.place(*joining))
+                async with self.directory.lock_addresses(*new_groups):
+                    await in_batches(
+                        sorted(new_groups.items()), lambda joining: self.directory.store_join_addresses(*joining)
+                    )
                     await self._before_post(state.current, new)
                     posted = await self._post(state, new, request)
             if posted is not None:
@@ -218,12 +220,12 @@ class Controller:
             ShardConfig(new.num, new.shards, {**current.groups, **new.groups})
         except ValueError as error:
             raise Refused(f"change {new.num} is refused, since it could not be cancelled: {error}") from error
-        await in_turns(sorted(new.groups.keys() - current.groups.keys()), self._admit)
+        await in_batches(sorted(new.groups.keys() - current.groups.keys()), self._admit)
         return await self._put_next(state, Change(new, request))
 
     async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
         for gid in sorted(change.config.groups.keys() - state.current.groups.keys()):
-            await self.directory.release(gid)
+            await self.directory.forget_identity(gid)
         self._posts += 1
         nonce = self._nonce + self._posts.to_bytes(4, "big")
         change = change._replace(nonce=nonce, time_ms=self._wall_ms())
@@ -266,12 +268,12 @@ class Controller:
                 except SourceEmptied as error:
                     self._progress.trouble, recover = "", command("shardkv recover", error.gid)
                     with suppress(NotRunning):
-                        await self._give_up(num, f"group {error.gid} has lost its data; run `{recover}`")
+                        await self._cancel_because(num, f"group {error.gid} has lost its data; run `{recover}`")
                 except UnexpectedReply:
                     # The reason may be that a group has not heard yet to delete an old copy, or to keep its shard.
                     await self.cleaner.clean()
                     before, (cleanup, _) = cleanup, await self.cleaner.read_cleanup()
-                    if cleanup == before and self.cleaner.silent.isdisjoint(
+                    if cleanup == before and self.cleaner.unreachable.isdisjoint(
                         {*state.current.groups, *change.config.groups}
                     ):
                         raise
@@ -285,7 +287,7 @@ class Controller:
         old, num = state.current, change.config.num
         await self._require_no_retired(state, change)
         moves = await self._moves(old, change.config)
-        stored = RunningChange(state, self.records, self.directory, partial(self._give_up, num))
+        stored = RunningChange(state, self.records, self.directory, partial(self._cancel_because, num))
         attempt = Attempt(change, moves, stored, self._progress, self._now, self._page_bytes, self._level())
         stay = await self._move_shards(attempt, old, change)
         decided = await self._record(change, change.config.keeping(old, stay))
@@ -307,7 +309,7 @@ class Controller:
             return await attempt.cancelled(self.repairs())
         if self.repairs().of(change.config.num) is not None:
             return await attempt.repair()
-        if not old.num and self._heard is not None and not change.installs:
+        if not old.num and self._used_groups is not None and not change.installs:
             return await attempt.first(self.directory)
         return await attempt.usual()
 
@@ -340,8 +342,8 @@ class Controller:
 
     async def _plan(self, make: Callable[[ShardConfig], ShardConfig | None], old: ShardConfig) -> ShardConfig | None:
         """What `make` returns for this configuration, if that change is allowed. Raises `Refused`."""
-        if not old.num and (due := await self.due()):
-            raise Refused(DUE_TEXT[due])
+        if not old.num and (pending := await self.pending_rebuild_or_restore()):
+            raise Refused(PENDING_WORK_TEXT[pending])
         try:
             new = make(old)
         except ValueError as error:
@@ -349,7 +351,7 @@ class Controller:
         if new is not None:
             if not new.groups:
                 await self._require_empty(old)
-            require_living(self.repairs(), old, new)
+            require_no_lost_groups(self.repairs(), old, new)
         return new
 
     async def _require_empty(self, config: ShardConfig) -> None:
@@ -365,8 +367,8 @@ class Controller:
 
     async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:
         """Prepare a change that is no repair."""
-        if not old.num and self._heard is not None:
-            await refuse_a_past(new, await self.directory.groups(new), self._heard)
+        if not old.num and self._used_groups is not None:
+            await require_unused_groups(new, await self.directory.groups(new), self._used_groups)
         if self.repairs().until(old.num) != self.repairs():
             await self.change_repairs(lambda repairs: repairs.until(old.num))
 
@@ -374,9 +376,9 @@ class Controller:
         """Refuse a new group if other servers answer at its addresses, or if it cannot take the cluster's level. A silent
         group may join: its shards wait for it."""
         group = await self.directory.group(gid)
-        attempt_s = ITSELF_S / max(1, len(group.addresses))
+        attempt_s = CONFIRM_GROUP_S / max(1, len(group.addresses))
         try:
-            await admit_group(group, self._level(), ITSELF_S, attempt_s)
+            await admit_group(group, self._level(), CONFIRM_GROUP_S, attempt_s)
         except Unavailable:
             if group.wrong_servers:
                 raise Refused(
@@ -427,11 +429,11 @@ class Controller:
         copies = {} if change is None else self._progress.copies.get(following, {})
         return Status(num, following, cleanup.num, steps, trouble, cancelled, left, copies, self._progress.fallbacks)
 
-    async def due(self) -> str:
+    async def pending_rebuild_or_restore(self) -> str:
         """What must come instead of a first change (`shardkv.ctrler.first_change`); "" if nothing."""
         if (await self.records.current(newest=False))[0].num:
             return ""
-        return due_of(self._renewed, self.repairs().epoch, (await self.records.get(RESTORING, newest=False))[0])
+        return pending_work(self._renewed, self.repairs().epoch, (await self.records.get(RESTORING, newest=False))[0])
 
     # --- to cancel ----------------------------------------------------------------------------------------------------
 
@@ -451,7 +453,7 @@ class Controller:
         self._change_scope.cancel()
         return change.config.num
 
-    async def _give_up(self, num: int, why: str) -> None:
+    async def _cancel_because(self, num: int, why: str) -> None:
         self._causes = {num: why}
         await self.cancel(Cancel.SILENCE, num=num)
 
@@ -501,7 +503,7 @@ class Controller:
         await self.records.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
 
     async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
-        """A group that is retired between `require_living` and the post finds no change to cancel. A rebuild waits for no
+        """A group retired between `require_no_lost_groups` and the post finds no change to cancel. A rebuild waits for no
         group, and may give shards to a lost one."""
         repairs = self.repairs()
         repair = repairs.of(change.config.num)

@@ -16,13 +16,13 @@ from shardkv.ctrler.config_store import addresses_key, pack_addresses, unpack_gr
 from shardkv.ctrler.groups import (
     ANSWER_S,
     GroupInEpoch,
-    KnownGroup,
+    GroupWithIdentity,
     NoIdentity,
     RetiredGroup,
     ShardGroup,
     UnreachableGroup,
 )
-from shardkv.ctrler.identities import identities_of, shown_by_any
+from shardkv.ctrler.identities import any_has_identity, identities_of
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
@@ -67,7 +67,7 @@ class GroupDirectory:
         self._level = level
         self._repairs = repairs
         self._proposals = 0
-        self._placed: set[int] = set()  # see `placing`
+        self._locked: set[int] = set()  # see `lock_addresses`
 
     async def addresses(self, gid: int) -> dict[str, str]:
         """The addresses of a group's peers, by name."""
@@ -86,7 +86,7 @@ class GroupDirectory:
             return RetiredGroup(gid, repairs.arrived)
         if self._level() < features.IDENTITIES:
             return GroupInEpoch(group, repairs.epoch)
-        return KnownGroup(group, repairs.epoch, identity, partial(self.identify, gid))
+        return GroupWithIdentity(group, repairs.epoch, identity, partial(self.identify, gid))
 
     def group_at(self, gid: int, addresses: tuple[str, ...]) -> ShardGroup:
         """A client of the group at these addresses. Its commands name no epoch."""
@@ -114,14 +114,14 @@ class GroupDirectory:
             if await self._put_group(gid, addresses, identity := checked_identity(reply.fields[0]), version):
                 return identity
 
-    async def nameless(self) -> list[int]:
+    async def groups_without_identity(self) -> list[int]:
         """The members that should have an identity, and have none yet."""
         if self._level() < features.IDENTITIES:
             return []
         members = (await self._records.current(newest=False))[0].groups.keys() - self._repairs().lost
         return [gid for gid in sorted(members) if not (await self._read_group(gid))[1]]
 
-    async def release(self, gid: int) -> None:
+    async def forget_identity(self, gid: int) -> None:
         """Before a group joins: an earlier one may have had its number."""
         while self._level() >= features.IDENTITIES:
             addresses, identity, version = await self._read_group(gid)
@@ -136,18 +136,18 @@ class GroupDirectory:
         value = pack_addresses(addresses, self._cluster, identity)
         return await self._records.try_put(addresses_key(gid), value, version) is not None
 
-    async def place(self, gid: int, addresses: Sequence[str]) -> None:
-        """Store the addresses that a join names. Call it inside `placing`."""
+    async def store_join_addresses(self, gid: int, addresses: Sequence[str]) -> None:
+        """Store the addresses that a join names. Call it inside `lock_addresses`."""
         # Peers that have reported themselves know their names better: members may have come and gone.
         # If they are at other addresses, they may be another group with this number.
         known, identity, _ = await self._read_group(gid)
         if identity and set(addresses) < set(known.values()):
-            await self._forget_strangers(gid, known, addresses)
+            await self._forget_other_groups_peers(gid, known, addresses)
         elif not set(addresses) <= set(known.values()):
             names = server_names(gid, len(addresses))
             await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
 
-    async def _forget_strangers(self, gid: int, known: Mapping[str, str], named: Sequence[str]) -> None:
+    async def _forget_other_groups_peers(self, gid: int, known: Mapping[str, str], named: Sequence[str]) -> None:
         """While a number was free, peers of two groups may have reported under it. Forget those that the join has not
         `named`, if they show another identity than the named ones. A peer that does not answer stays."""
         shown = await identities_of({at: self.group_at(gid, (at,)) for at in known.values()})
@@ -166,19 +166,19 @@ class GroupDirectory:
     ) -> None:
         """Store the addresses of some of a group's peers, and forget those of the peers that were `removed`. Raises
         `Refused` if the group is a member, and none of these peers shows its identity."""
-        async with self.placing(gid):
+        async with self.lock_addresses(gid):
             await self._report(gid, addresses, newest, removed)
 
     @asynccontextmanager
-    async def placing(self, *gids: int) -> AsyncIterator[None]:
+    async def lock_addresses(self, *gids: int) -> AsyncIterator[None]:
         """Nobody else stores addresses of these groups meanwhile. So no report comes between those of a join and its post."""
-        while not self._placed.isdisjoint(gids):
+        while not self._locked.isdisjoint(gids):
             await trio.sleep(0.01)
-        self._placed.update(gids)
+        self._locked.update(gids)
         try:
             yield
         finally:
-            self._placed.difference_update(gids)
+            self._locked.difference_update(gids)
 
     async def _report(
         self, gid: int, addresses: Mapping[str, str], newest: bool, removed: Callable[[int], bool]
@@ -187,14 +187,14 @@ class GroupDirectory:
             known, identity, version = await self._read_group(gid, newest=newest)
             if (merged := _merged(known, addresses, removed)) == known:
                 return
-            may_be_nameless = known and not identity and self._level() >= features.IDENTITIES
-            if may_be_nameless and gid in (await self._records.read_state()).members:
+            may_lack_identity = known and not identity and self._level() >= features.IDENTITIES
+            if may_lack_identity and gid in (await self._records.read_state()).members:
                 with suppress(Unavailable, Refused):  # the group at the known addresses comes first, if it is there
                     await self.identify(gid, ANSWER_S)
                     continue
             if identity and gid in (await self._records.read_state()).members:
                 peers = [self.group_at(gid, (address,)) for address in addresses.values()]
-                if not await shown_by_any(peers, identity):
+                if not await any_has_identity(peers, identity):
                     raise Refused(
                         f"group {gid} is at {', '.join(known.values())}, and no peer at "
                         f"{', '.join(addresses.values())} has shown that it belongs to it"

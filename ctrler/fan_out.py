@@ -12,8 +12,8 @@ from shardkv.errors import Refused, Unavailable
 
 T = TypeVar("T")
 
-TURNS = 16
-"""See `in_turns`."""
+BATCHES_MAX = 16
+"""See `in_batches`."""
 
 
 async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
@@ -61,8 +61,8 @@ async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]])
         raise Refused("; ".join(sorted(behind)))
 
 
-async def in_turns(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Do something with each group, in at most `TURNS` turns: with few groups one after another, with many several at a
+async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+    """Do something with each group, in at most `BATCHES_MAX` turns: with few groups one after another, with many several at a
     time. If it fails, the turn is finished, and the error of its first group is raised."""
     errors: dict[int, Exception] = {}
 
@@ -72,7 +72,7 @@ async def in_turns(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) 
         except Exception as error:  # noqa: BLE001  # tidy: the caller gets it, and not in a group
             errors[index] = error
 
-    at_once = max(1, ceil(len(groups) / TURNS))
+    at_once = max(1, ceil(len(groups) / BATCHES_MAX))
     for first in range(0, len(groups), at_once):
         if at_once == 1:
             await one(first)

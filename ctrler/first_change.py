@@ -19,20 +19,22 @@ import trio
 from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import FORMAT, unpack_record
-from shardkv.ctrler.fan_out import for_all, in_turns
+from shardkv.ctrler.fan_out import for_all, in_batches
 from shardkv.ctrler.groups import ANSWER_S, ShardGroup, held_shards
 from shardkv.ctrler.move_types import MoveStep, ReportStep, UnexpectedReply
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.codec import CodecError, array, dumps, shown
 from shardkv.replies import ShardStatus, statuses_of
 
-REBUILD_THEM = "these controllers are new, and a first configuration would hide its keys, so run `shardkv ctrl rebuild`"
+REBUILD_ADVICE = (
+    "these controllers are new, and a first configuration would hide its keys, so run `shardkv ctrl rebuild`"
+)
 UNLESS_COPYING = "if `shardkv up --from FOLDER` is filling this cluster, let it finish, or run it again if it has ended"
 """A group that is being filled from a folder looks like one whose controllers were lost, so the advice names both cases."""
 CATCH_UP_S = 2.0
 
 RESTORING = "restoring"
-DUE_TEXT = {
+PENDING_WORK_TEXT = {
     "rebuild": "these controllers were renewed, and a first configuration would hide all keys: run `shardkv ctrl rebuild`",
     "restore": "the restore of this cluster is not finished: run `shardkv restore` again with the same backup",
 }
@@ -65,8 +67,8 @@ def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
     return source, gids
 
 
-def due_of(renewed: bool, epoch: int, restoring: bytes | None) -> str:
-    """What controllers without a configuration wait for: a key of `DUE_TEXT`, or "" if the cluster is new."""
+def pending_work(renewed: bool, epoch: int, restoring: bytes | None) -> str:
+    """What controllers without a configuration wait for: a key of `PENDING_WORK_TEXT`, or "" if the cluster is new."""
     return "restore" if restoring is not None else "rebuild" if renewed or epoch else ""
 
 
@@ -74,7 +76,7 @@ def _held(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:
     return {(row.shard, row.state, row.num) for row in rows if row.state not in ("absent", "staging")}
 
 
-def has_a_past(rows: Sequence[ShardStatus], given: Collection[int], num: int) -> bool:
+def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], num: int) -> bool:
     """Whether a group with these shards was in another configuration than the first one, `num`, which gives it these.
     They may all be there already: `up --from` installs them first."""
     held = _held(rows)
@@ -87,15 +89,20 @@ async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStat
     return statuses_of(reply) if reply.code is Code.OK else []
 
 
-async def _fits(
-    group: ShardGroup, config: ShardConfig, rows: Sequence[ShardStatus], deadline_s: float, *, heard: bool = False
+async def _is_unused(
+    group: ShardGroup,
+    config: ShardConfig,
+    rows: Sequence[ShardStatus],
+    deadline_s: float,
+    *,
+    reported_used: bool = False,
 ) -> bool:
-    """`rows` are the group's first answer. `heard`: a peer has said that the group has had shards.
+    """`rows` are the group's first answer. `reported_used`: a peer has said that the group has had shards.
 
     The peer that answers may be behind, and have only some of the shards that `up --from` has just installed, or none.
     It gets `CATCH_UP_S` to show them all."""
     given = config.shards_of(group.gid)
-    if not has_a_past(rows, given, config.num) and (not heard or any(row.num for row in rows)):
+    if not was_in_another_config(rows, given, config.num) and (not reported_used or any(row.num for row in rows)):
         return True
     wanted = {(shard, "serving", config.num) for shard in given}
     with trio.move_on_after(CATCH_UP_S), suppress(Unavailable):
@@ -106,19 +113,23 @@ async def _fits(
     return False
 
 
-async def refuse_a_past(config: ShardConfig, groups: Sequence[ShardGroup], heard: Collection[int]) -> None:
-    """Before the first change is posted. `groups` are to join, and `heard` have said that they have had shards. Raises
+async def require_unused_groups(
+    config: ShardConfig, groups: Sequence[ShardGroup], used_groups: Collection[int]
+) -> None:
+    """Before the first change is posted. `groups` are to join, and `used_groups` have said that they have had shards. Raises
     `Refused`. Silent groups are left to `wait_for_groups`."""
-    old = set(heard) - config.groups.keys()
+    old = set(used_groups) - config.groups.keys()
 
     async def ask(group: ShardGroup) -> None:
         with suppress(Unavailable):
-            if not await _fits(group, config, await _shards_of(group, ANSWER_S), ANSWER_S, heard=group.gid in heard):
+            if not await _is_unused(
+                group, config, await _shards_of(group, ANSWER_S), ANSWER_S, reported_used=group.gid in used_groups
+            ):
                 old.add(group.gid)
 
     await for_all(groups, ask)
     if old:
-        raise Refused(f"group {min(old)} has had shards: {UNLESS_COPYING}. Otherwise {REBUILD_THEM}")
+        raise Refused(f"group {min(old)} has had shards: {UNLESS_COPYING}. Otherwise {REBUILD_ADVICE}")
 
 
 async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
@@ -129,14 +140,14 @@ async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], rep
         for shard in config.shards_of(group.gid)[:1]:
             report(MoveStep(shard, "probe", group.gid, trio.current_time()), shard)
             rows = await _shards_of(group, 4 * ANSWER_S)
-            fits = await _fits(group, config, rows, 4 * ANSWER_S)
+            fits = await _is_unused(group, config, rows, 4 * ANSWER_S)
             report(None, shard)
             if fits and any(row.state == "staging" and row.rows for row in rows):
                 # The shards that this copy has not begun would be created empty, and it would take them for finished.
                 again = "if `shardkv up --from FOLDER` has ended, run it again"
                 raise UnexpectedReply(f"group {group.gid} has a part of a copy: {again}")
             if not fits:
-                advice = f"{UNLESS_COPYING}. Otherwise {REBUILD_THEM} after `shardkv ctrl renew`"
+                advice = f"{UNLESS_COPYING}. Otherwise {REBUILD_ADVICE} after `shardkv ctrl renew`"
                 raise UnexpectedReply(f"group {group.gid} has had shards: {advice}")
 
-    await in_turns(groups, wait_for)
+    await in_batches(groups, wait_for)

@@ -112,7 +112,7 @@ class NoIdentity(Refused):
         self.body = body
 
 
-class KnownGroup(GroupInEpoch):
+class GroupWithIdentity(GroupInEpoch):
     """A `ShardGroup` that gets shards only under its identity. If that is 0, `identify(deadline_s, attempt_s)` gives it one
     first."""
 
@@ -128,14 +128,14 @@ class KnownGroup(GroupInEpoch):
         """See `ShardGroup`. If the group takes no identity, for example because its level is behind, that is the reply."""
         if command.startswith(_BRING_SHARDS):
             try:
-                command = for_group(self._identity or await self._first(deadline_s, attempt_s), command)
+                command = for_group(self._identity or await self._obtain_identity(deadline_s, attempt_s), command)
             except NoIdentity as refusal:
                 return refusal.body
         elif self._identity and command.startswith(_DELETE):
             command = for_group(self._identity, command)
         return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
-    async def _first(self, deadline_s: float | None, attempt_s: float) -> int:
+    async def _obtain_identity(self, deadline_s: float | None, attempt_s: float) -> int:
         """Many shards begin to move at once, and one of them asks for all."""
         with trio.move_on_after(inf if deadline_s is None else deadline_s) as waiting:
             async with self._turn:

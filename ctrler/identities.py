@@ -27,7 +27,7 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.protocol import Method
 
 
-async def shown_by_any(peers: Iterable[ShardGroup], identity: int) -> bool:
+async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
     """Whether one of these peers has the identity. One that is silent, or still empty, has not."""
     found = []
 

@@ -278,13 +278,13 @@ class MoveCalls:
         self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
     ) -> Reply:
         """Call `ask` with longer and longer timeouts, until the group answers and has space."""
-        shard, began, patience_s = self.shard, self._now(), ANSWER_S
+        shard, began, timeout_s = self.shard, self._now(), ANSWER_S
         STEPS[step].begin.reach()
         while True:
             try:
-                body = await ask(deadline_s=patience_s, attempt_s=patience_s)
+                body = await ask(deadline_s=timeout_s, attempt_s=timeout_s)
             except Unavailable:
-                patience_s = min(2 * patience_s, ANSWER_MAX_S)
+                timeout_s = min(2 * timeout_s, ANSWER_MAX_S)
                 await self._check_progress(group, step, began)
                 continue
             reply = self._decode(lambda got: decode_reply(got, fields), body, group, step)

@@ -24,8 +24,8 @@ from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.fan_out import for_all, in_turns, with_each
-from shardkv.ctrler.first_change import DUE_TEXT
+from shardkv.ctrler.fan_out import for_all, in_batches, with_each
+from shardkv.ctrler.first_change import PENDING_WORK_TEXT
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
 from shardkv.ctrler.refusals import silent_text
 from shardkv.ctrler.repairs import GAP, REBUILD
@@ -51,7 +51,7 @@ LOST_S = 2.0
 _COPIES = (State.SERVING, State.FROZEN)
 
 
-class Unclear(Refused):
+class OwnerUnknown(Refused):
     """The groups that were asked do not show who owns a shard. `hints` has the addresses of others that they name."""
 
     def __init__(self, why: str, hints: Mapping[int, tuple[str, ...]]) -> None:
@@ -66,7 +66,7 @@ def listed(word: str, numbers: Collection[int]) -> str:
     return f"{word}{'s' * (len(some) != 1)} {', '.join(map(str, some[:20]))}{more}"
 
 
-def need_level(level: int, what: str) -> None:
+def require_repair_level(level: int, what: str) -> None:
     """Raise `Refused` unless the cluster's level has repairs."""
     if level < features.REPAIRS:
         raise Refused(f"{what} needs level {features.REPAIRS}, and the cluster is at {level}: run `shardkv upgrade`")
@@ -107,7 +107,7 @@ class Decision:
 def decide(
     shards: int, found: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
 ) -> Decision:
-    """`retired` groups have no shards any more. Raises `Unclear`, and `Refused` if the groups contradict each other."""
+    """`retired` groups have no shards any more. Raises `OwnerUnknown`, and `Refused` if the groups contradict each other."""
     decision = Decision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
@@ -141,7 +141,7 @@ def decide(
     if unclear:
         asked = f"none of {listed('group', found)} has" if len(found) > 1 else "no group that was found has"
         way = "start the group that has them, or name it with --lost GID"
-        raise Unclear(f"{asked} {listed('shard', unclear)}: {way}", hints)
+        raise OwnerUnknown(f"{asked} {listed('shard', unclear)}: {way}", hints)
     return decision
 
 
@@ -189,15 +189,15 @@ class _Survey(NamedTuple):
 
 
 class Rebuild:
-    """One rebuild. `named` are the groups that the operator knows of, and `heard` those whose peers have called these
+    """One rebuild. `named` are the groups that the operator knows of, and `used_groups` those whose peers have called these
     controllers. `lost` groups must be silent or empty."""
 
     def __init__(
-        self, controller: Controller, named: Addresses, heard: Addresses, lost: Collection[int], level: Level
+        self, controller: Controller, named: Addresses, used_groups: Addresses, lost: Collection[int], level: Level
     ) -> None:
         self._controller = controller
         self._named = named
-        self._heard = heard
+        self._used_groups = used_groups
         self._hinted: dict[int, dict[str, str]] = {}
         self._level = level
         self._highest = level.committed()
@@ -208,15 +208,15 @@ class Rebuild:
     async def run(self, request: bytes, now_ms: int) -> int:
         """Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
         controller = self._controller
-        need_level(self._level.committed(), "a rebuild")
+        require_repair_level(self._level.committed(), "a rebuild")
         current = (await controller.init_controller()).current
         if (done := await controller.records.replay(request)) is not None:
             return done
         async with controller.records.recording_refusal(request):
-            if await controller.due() == "restore":
-                raise Refused(DUE_TEXT["restore"])
-            self._check_wanted(current)
-            await with_each(sorted(self._lost & self._groups().keys()), self._must_be_lost)
+            if await controller.pending_rebuild_or_restore() == "restore":
+                raise Refused(PENDING_WORK_TEXT["restore"])
+            self._require_rebuild_allowed(current)
+            await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
             first = await self._survey(0)
             if self._highest > self._level.committed():
                 await raise_cluster(self._level, [], self._highest)
@@ -226,17 +226,19 @@ class Rebuild:
             await controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
             found, decision = await self._survey(epoch)
             # The surveys may have waited long, and may have found the addresses of a lost group.
-            await with_each(sorted(self._lost & self._groups().keys()), self._must_be_lost)
+            await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
         lost = self._lost if decision.orphans else frozenset()
         # A recovery looks among the members for frozen copies of the shards that it brings back.
         orphans = set(decision.orphans)
         holders = {gid for gid, its in found.items() for shard in its.shards.keys() & orphans if _has_copy(its, shard)}
         members = sorted({*decision.owners, *lost, *holders} - {NOBODY})
-        await in_turns(list(self._groups().items()), lambda known: self._report(*known))
+        await in_batches(list(self._groups().items()), lambda known: self._report(*known))
         names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(one.num for its in found.values() for one in its.shards.values())])
         config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(its) for gid, its in names.items()})
-        repair = Repair(REBUILD, current.num, config.num, tuple(sorted(lost)), self._story(found, members, decision))
+        repair = Repair(
+            REBUILD, current.num, config.num, tuple(sorted(lost)), self._description(found, members, decision)
+        )
         await controller.cleaner.change_tasks(lambda tasks: frozenset(decision.tasks))
         retired = self._retired | (self._lost - lost)
         await controller.change_repairs(lambda repairs: repairs._replace(retired=retired))
@@ -246,7 +248,7 @@ class Rebuild:
         with suppress(Refused):  # a member whose addresses the controllers know better
             await self._controller.directory.report(gid, addresses)
 
-    def _check_wanted(self, current: ShardConfig) -> None:
+    def _require_rebuild_allowed(self, current: ShardConfig) -> None:
         """A rebuild may be repeated at once, or while a group that it has left out is still a member."""
         repairs = self._controller.repairs()
         last = repairs.of(current.num)
@@ -258,16 +260,17 @@ class Rebuild:
             )
         self._lost |= self._retired & current.groups.keys()
 
-    async def _must_be_lost(self, gid: int) -> None:
+    async def _require_lost(self, gid: int) -> None:
         """A group that works would go on taking writes, and a recovery would drop them."""
         if await has_shards(self._controller.directory.group_at(gid, tuple(self._groups()[gid].values()))):
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:
         """The addresses of all groups that are known so far. What a peer says itself counts most."""
-        gids = sorted({*self._named, *self._heard, *self._hinted} - self._retired)
+        gids = sorted({*self._named, *self._used_groups, *self._hinted} - self._retired)
         return {
-            gid: {**(self._named.get(gid) or self._hinted.get(gid, {})), **self._heard.get(gid, {})} for gid in gids
+            gid: {**(self._named.get(gid) or self._hinted.get(gid, {})), **self._used_groups.get(gid, {})}
+            for gid in gids
         }
 
     async def _survey(self, epoch: int) -> _Survey:
@@ -281,7 +284,7 @@ class Rebuild:
                 continue
             try:
                 return _Survey(found, decide(self._controller.shards, found, self._lost, self._retired))
-            except Unclear as unclear:
+            except OwnerUnknown as unclear:
                 hints = unclear.hints
                 self._hinted |= {gid: {peer_name(gid, n): one for n, one in enumerate(at)} for gid, at in hints.items()}
                 if not hints and trio.current_time() >= until:
@@ -314,7 +317,7 @@ class Rebuild:
             raise Refused(silent_text(listed("group", silent), GROUP_S, advice))
         return dict(sorted(found.items()))
 
-    def _story(self, found: Collection[int], members: Collection[int], decision: Decision) -> str:
+    def _description(self, found: Collection[int], members: Collection[int], decision: Decision) -> str:
         parts = [f"rebuilt from {listed('group', found) if found else 'no group'}"]
         if decision.undone:
             parts.append(f"the move of {listed('shard', decision.undone)} is undone")

@@ -22,7 +22,7 @@ from shardkv.ctrler.api import RecordedRecovery, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
-from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, need_level
+from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, require_repair_level
 from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.upgrade import raise_group
@@ -34,7 +34,7 @@ from shardkv.replies import decode_reply
 from shardkv.shell import command
 
 
-def need_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
+def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
     """A rebuild cannot tell which of the groups that it leaves out has which shard. So they are recovered together: one
     that is left might serve a shard that has come back elsewhere. Raises `Refused`."""
     left_out = repairs.left_out & current.groups.keys()
@@ -58,7 +58,7 @@ class OtherRecovery(Refused):
         self.first = first
 
 
-async def recorded(controller: Controller) -> list[RecordedRecovery]:
+async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
     """The stored requests that were not cancelled, nor overtaken by a command of an earlier release, which stores none. The
     caller must have read the store just before."""
     if not (requests := controller.repairs().asked):
@@ -83,16 +83,16 @@ async def retire(
     level: int,
 ) -> None:
     """Step 1. For `arrived` see `Repairs`. It may be repeated. Raises `Refused`."""
-    need_level(level, "a recovery")
+    require_repair_level(level, "a recovery")
     current, _ = await controller.current()
     if not current.num:
         raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
-    need_all_left_out(gids, current, controller.repairs())
+    require_all_left_out(gids, current, controller.repairs())
     if level < features.RECORDED_REQUESTS:
         asked = None
     if asked is not None:
         await controller.records.replay(asked.id)  # raises if it was cancelled
-    cancelled = set(controller.repairs().asked) - {one.asked for one in await recorded(controller)}
+    cancelled = set(controller.repairs().asked) - {one.asked for one in await recorded_recoveries(controller)}
 
     def add(repairs: Repairs) -> Repairs:
         if asked is not None:
@@ -118,10 +118,10 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
     if not lost:
         return current.num
     async with controller.records.recording_refusal(request):
-        for one in await recorded(controller):
+        for one in await recorded_recoveries(controller):
             if one.asked.id != request and set(one.asked.lost) & set(lost):  # a command of an earlier release
                 raise OtherRecovery(one.asked)
-        config = _without(current, lost, order, controller.repairs())
+        config = _config_after_recovery(current, lost, order, controller.repairs())
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
         text = f"recovery of {listed('group', lost)}" + f": {order.text}" * bool(order.text)
         repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
@@ -129,9 +129,9 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         joining = {gid: addresses for gid, addresses in order.new_groups.items() if gid not in current.groups}
         for gid, addresses in joining.items():
             await controller.directory.report(gid, addresses)
-        async with controller.directory.placing(*joining):  # as for a join: another group may use a free number
+        async with controller.directory.lock_addresses(*joining):  # as for a join: another group may use a free number
             for gid, addresses in joining.items():
-                await controller.directory.place(gid, tuple(addresses.values()))
+                await controller.directory.store_join_addresses(gid, tuple(addresses.values()))
             for group in await controller.directory.groups(config):
                 if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
                     await _prepare(controller, group, order, config.num, level)
@@ -153,7 +153,9 @@ async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Co
     await controller.cleaner.change_tasks(lambda known: known | tasks)
 
 
-def _without(current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs) -> ShardConfig:
+def _config_after_recovery(
+    current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs
+) -> ShardConfig:
     """The configuration after the recovery. Only the shards of the lost groups move."""
     if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
         raise Refused("a recovery takes shards from retired groups, and gives them to others")

@@ -111,7 +111,7 @@ async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
         raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
 
 
-def require_living(repairs: Repairs, old: ShardConfig, new: ShardConfig) -> None:
+def require_no_lost_groups(repairs: Repairs, old: ShardConfig, new: ShardConfig) -> None:
     """Refuse a change that would wait for a group that is known to be lost."""
     if again := repairs.retired & (new.groups.keys() - old.groups.keys()):
         raise Refused(f"group {min(again)} was given up, and its number is not used again: take another one")

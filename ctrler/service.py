@@ -43,11 +43,11 @@ from shardkv.ctrler.controller import Controller, NotRunning
 from shardkv.ctrler.copy_progress import Phase
 from shardkv.ctrler.directory import GroupOf
 from shardkv.ctrler.fan_out import with_each
-from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, is_renewed, unpack_restoring
+from shardkv.ctrler.first_change import PENDING_WORK_TEXT, RESTORING, is_renewed, unpack_restoring
 from shardkv.ctrler.groups import ANSWER_S
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
-from shardkv.ctrler.recovery import pass_on, recorded, recover, retire
+from shardkv.ctrler.recovery import pass_on, recorded_recoveries, recover, retire
 from shardkv.ctrler.refusals import CANCELLED_EARLY
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.ctrler.request_types import (
@@ -168,7 +168,7 @@ class ControllerService:
         self.machine = machine
         self.shards = shards
         self._cluster = cluster
-        self._heard: dict[int, dict[str, str]] = {}
+        self._used_groups: dict[int, dict[str, str]] = {}
         """The addresses of the peers that have called, if their groups have had shards."""
         self.controller = Controller(
             LocalStore(group, machine),
@@ -181,7 +181,7 @@ class ControllerService:
             cleans=False,
             level=level.committed,
             repairs=lambda: self._repairs(group.view),
-            heard=self._heard,
+            used_groups=self._used_groups,
             renewed=renewed,
             warn=lambda line: on_event({"event": "trouble", "text": f"controller: {line}"}),
         )
@@ -198,7 +198,7 @@ class ControllerService:
         self._tasks: trio.Nursery | None = None
         self._serving: Counter[bytes] = Counter()
         """How many requests of each token have a task."""
-        self._knows_store = False
+        self._state_is_current = False
         """This peer leads, and its own state has everything that earlier leaders wrote."""
         self._bugs: dict[str, str] = {}
         """Which of the leader's own work has met a bug the last time, and the reason."""
@@ -222,11 +222,11 @@ class ControllerService:
         sender = call.request
         if isinstance(request, Query) and request.num is None:
             self._query(call)
-        elif isinstance(request, ListTokens) and self._knows_store:
+        elif isinstance(request, ListTokens) and self._state_is_current:
             # Every peer asks for them every two seconds. If a majority had to confirm each of these reads, the
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
             call.read(self.group, self._tokens, call.reply, anywhere=True)
-        elif isinstance(request, GetStanding) and (self._knows_store or self._is_retired(request.gid)):
+        elif isinstance(request, GetStanding) and (self._state_is_current or self._is_retired(request.gid)):
             call.read(self.group, partial(self._standing, request), call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
             # Every peer asks the followers, too. `Node.leader` would end the group's idle time for each of them.
@@ -293,8 +293,8 @@ class ControllerService:
         """The reply to STANDING. It is never BAD_REQUEST, by which peers know the controllers of earlier releases."""
         gid = request.gid
         if request.addresses is not None:
-            known = [*self._heard.get(gid, {}).items(), *request.addresses.items()]
-            self._heard[gid] = dict(known[-MAX_SERVERS:]) if len(dict(known)) > MAX_SERVERS else dict(known)
+            known = [*self._used_groups.get(gid, {}).items(), *request.addresses.items()]
+            self._used_groups[gid] = dict(known[-MAX_SERVERS:]) if len(dict(known)) > MAX_SERVERS else dict(known)
         try:
             current, tokens = (_record(self.machine, view, key) for key in (CURRENT, TOKENS))
             repairs, num = self._repairs(view), 0 if current is None else unpack_config(current).num
@@ -404,17 +404,20 @@ class ControllerService:
             return peer < report.next_peer and peer not in report.members
 
         directory = self.controller.directory
-        await directory.report(report.gid, report.addresses, newest=not self._knows_store, removed=was_removed)
+        await directory.report(report.gid, report.addresses, newest=not self._state_is_current, removed=was_removed)
 
     async def _overview(self) -> list[Any]:
         """Return the reply to OVERVIEW, whose fields `shardkv.ctrler.api.Overview` describes."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
-        due, nameless = await self.controller.due(), await self.controller.directory.nameless()
-        source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if due else ""
+        pending, without_identity = (
+            await self.controller.pending_rebuild_or_restore(),
+            await self.controller.directory.groups_without_identity(),
+        )
+        source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if pending else ""
         peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
         if not state.current.num and not peers:
-            peers = [list(item) for item in sorted(self._heard.items())]
-        return [int(Code.OK), due, source, peers, nameless]
+            peers = [list(item) for item in sorted(self._used_groups.items())]
+        return [int(Code.OK), pending, source, peers, without_identity]
 
     async def _posted_repairs(self) -> list[Any]:
         """Return the reply to REPAIRS: the rebuilds and recoveries that run or have ended, and the retired groups."""
@@ -478,26 +481,26 @@ class ControllerService:
 
     async def _status(self) -> dict[str, Any]:
         status = await self.controller.status()
-        due = "" if status.next else DUE_TEXT.get(await self.controller.due(), "")
+        pending = "" if status.next else PENDING_WORK_TEXT.get(await self.controller.pending_rebuild_or_restore(), "")
         now = trio.current_time()
         steps = [[s.shard, s.step, s.gid, round(now - s.since, 3)] for s in status.steps]
-        moved = [one.size for one in status.copies.values() if one.phase is Phase.MOVED]
+        moved = [copy.size for copy in status.copies.values() if copy.phase is Phase.MOVED]
         return {
             "current": status.current,
             "next": status.next,
             "cancelled": status.cancelled,
             "cleaned": status.cleaned,
             "left": {str(gid): count for gid, count in status.left.items()},
-            "trouble": self.broken() or status.trouble or due,
+            "trouble": self.broken() or status.trouble or pending,
             "steps": steps,
             "copies": [
-                [shard, str(one.phase), min(one.copied, one.size), one.size]
-                for shard, one in sorted(status.copies.items())
-                if one.phase not in (Phase.NEW, Phase.MOVED)
+                [shard, str(copy.phase), min(copy.copied, copy.size), copy.size]
+                for shard, copy in sorted(status.copies.items())
+                if copy.phase not in (Phase.NEW, Phase.MOVED)
             ],
             "moved": [len(moved), sum(moved)],
             "fallbacks": status.fallbacks,
-            "recoveries": await recorded(self.controller),
+            "recoveries": await recorded_recoveries(self.controller),
             "waiting": self._queue.waiting_ids(trio.current_time()),
         }
 
@@ -538,7 +541,7 @@ class ControllerService:
                 nursery.start_soon(self._lead)
                 while self.group.is_leader():
                     await self.group.role_change()
-                self._knows_store, self._tasks = False, None
+                self._state_is_current, self._tasks = False, None
                 nursery.cancel_scope.cancel()
 
     def _drop_queue(self) -> None:
@@ -551,7 +554,7 @@ class ControllerService:
         """Finish the change that the last leader left. Then carry out the queue, one change at a time, and clean up
         when the queue is empty."""
         current: int | None = await self._finish_running()
-        self._knows_store = True
+        self._state_is_current = True
         while True:
             while (queued := self._queue.start_next()) is not None:
                 if not self._queue.is_wanted(queued, trio.current_time()):
@@ -601,8 +604,8 @@ class ControllerService:
 
     async def _identify(self, deadline_s: float) -> list[Any]:
         """A group gets its identity with its first shard. These are left: those of an upgrade, a rebuild or a restore."""
-        if nameless := await self.controller.directory.nameless():
-            await with_each(nameless, lambda gid: self.controller.directory.identify(gid, deadline_s))
+        if gids := await self.controller.directory.groups_without_identity():
+            await with_each(gids, lambda gid: self.controller.directory.identify(gid, deadline_s))
         return [int(Code.OK)]
 
     async def _clean(self, current: int | None) -> list[Any]:
@@ -641,7 +644,7 @@ class ControllerService:
                 await raise_cluster(self._level, await controller.directory.groups(current), level)
                 return [*await self._identify(GROUP_S), current.num]
             case RebuildConfig(request_id, named, lost):
-                rebuild = Rebuild(controller, named, self._heard, lost, self._level)
+                rebuild = Rebuild(controller, named, self._used_groups, lost, self._level)
                 num = await rebuild.run(request_id, self._wall_ms())
                 await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
             case Recover(request_id, order):

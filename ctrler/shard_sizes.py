@@ -58,15 +58,15 @@ class ShardSizes:
         return sorted(moves, key=place)
 
     async def _ask(self, group: ShardGroup) -> list[ShardStatus]:
-        patience_s = ANSWER_S
+        timeout_s = ANSWER_S
         while True:
             try:
                 # Only the leader answers TICK, so STATUS goes there first. A lagging peer could call a large shard small.
-                await group.call(Method.TICK, [0], deadline_s=patience_s, attempt_s=patience_s)
-                reply = await held_shards(group, patience_s, patience_s)
+                await group.call(Method.TICK, [0], deadline_s=timeout_s, attempt_s=timeout_s)
+                reply = await held_shards(group, timeout_s, timeout_s)
                 return statuses_of(reply) if reply.code is Code.OK else []
             except CodecError:
                 return []  # the next step reports a group that replies in another format
             except Unavailable:
-                patience_s = min(2 * patience_s, ANSWER_MAX_S)
+                timeout_s = min(2 * timeout_s, ANSWER_MAX_S)
                 await self._stored.check(group)

@@ -192,7 +192,7 @@ async def test_shards_that_another_controller_has_frozen_wait_for_no_room(rig):
 async def test_of_more_shards_than_move_at_once_a_frozen_one_is_among_the_first(rig):
     rig.shards = MOVES_AT_ONCE + 1
     controller = await rig.cluster(1)
-    await controller.directory.place(2, at(2)[2])
+    await controller.directory.store_join_addresses(2, at(2)[2])
     await rig.post(ShardConfig(2, (2,) * rig.shards, {2: ("server-2-0",)}))
     rig[1].box.do(Freeze(MOVES_AT_ONCE, 2, 2, ("at-2",)))
     slowly(rig[2], InstallChunk, MOVES_AT_ONCE, 1)

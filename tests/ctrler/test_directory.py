@@ -8,7 +8,7 @@ import trio
 from shardkv.codes import Code, error
 from shardkv.config import MAX_SERVERS
 from shardkv.ctrler.config_store import addresses_key
-from shardkv.ctrler.identities import identities_of, shown_by_any
+from shardkv.ctrler.identities import any_has_identity, identities_of
 from shardkv.errors import Refused, Unavailable
 from shardkv.protocol import DeleteShard, Identify, InstallChunk, Method, encode_command
 from shardkv.raftlog import features
@@ -90,8 +90,8 @@ async def test_a_group_that_has_left_frees_its_number_also_if_a_write_is_lost(ri
 @on_fakes
 async def test_a_slow_join_does_not_take_the_identity_from_a_member(rig):
     controller = await rig.cluster(1)
-    await controller.directory.release(1)
-    assert await controller.directory.nameless() == []
+    await controller.directory.forget_identity(1)
+    assert await controller.directory.groups_without_identity() == []
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ async def test_a_join_forgets_only_the_peers_that_show_another_identity_than_the
     rig[2].addresses += ["own", "own too"]
     named += " too" * (named == other)
     await controller.directory.report(2, {"server-2-0": named, "server-2-1": other})
-    await controller.directory.place(2, [named])
+    await controller.directory.store_join_addresses(2, [named])
     assert await known(controller, 2) == [named, other][: 1 + stays]
 
 
@@ -118,7 +118,7 @@ async def test_one_peer_with_the_identity_is_enough_and_a_refusal_shows_none(rig
     assert await identities_of({"a": rig.group_of(1), "b": rig.group_of(2)}) == {"a": 5}
     rig[2].down = True
     with trio.fail_after(0.1):
-        assert await shown_by_any([rig.group_of(2), rig.group_of(1)], 5)
+        assert await any_has_identity([rig.group_of(2), rig.group_of(1)], 5)
 
 
 @on_fakes
@@ -152,7 +152,7 @@ async def test_the_first_level_with_identities_gives_them_to_old_members_and_fre
     rig.solo.level = features.IDENTITIES - 1
     controller = await rig.cluster(1, 2)
     rig.solo.level = rig[1].box.level = rig[2].box.level = features.IDENTITIES
-    assert await controller.directory.nameless() == [1, 2]
+    assert await controller.directory.groups_without_identity() == [1, 2]
     rig.new_group(2, "twin")
     with pytest.raises(Refused, match="has shown that it belongs"):
         await controller.directory.report(2, {"server-2-0": "twin"})

@@ -9,8 +9,8 @@ from shardkv.codes import Code, error
 from shardkv.config import MAX_NUM
 from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
-from shardkv.ctrler.rebuild import HEAR_S, Rebuild, Unclear, decide
-from shardkv.ctrler.recovery import need_all_left_out, pass_on, recorded, recover, retire
+from shardkv.ctrler.rebuild import HEAR_S, OwnerUnknown, Rebuild, decide
+from shardkv.ctrler.recovery import pass_on, recorded_recoveries, recover, require_all_left_out, retire
 from shardkv.ctrler.repairs import GAP
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -212,14 +212,14 @@ async def test_a_recovery_ends_when_the_targets_serve_all_its_shards(rig):
     await give_up(controller, 2, request=asked(b"r", 2))
     rig[3].box.level = LEVEL - 1
     job = await recovery(rig, controller, order(2, to=[3, 4]))
-    assert [(one.num, one.done) for one in await recorded(controller)] == [(2, False)]
+    assert [(one.num, one.done) for one in await recorded_recoveries(controller)] == [(2, False)]
     await install(controller, 1)
     rig[4].before(Method.STATUS, silence, NO)
     await trio.sleep(1)
     assert [(one.shard, one.step, one.gid) for one in (await controller.status()).steps] == [(3, "recover", 4)]
     await install(controller, 3)
     assert (await job.end(1), await rig.owners()) == (2, (1, 3, 1, 4))
-    assert [(one.num, one.done) for one in await recorded(controller)] == [(2, True)]
+    assert [(one.num, one.done) for one in await recorded_recoveries(controller)] == [(2, True)]
     assert not rig[1].got(ListShards)
     assert await controller.move(0, 3) == 3
     assert [await recover(controller, order(2), request, LEVEL) for request in (b"r", b"other")] == [2, 3]
@@ -493,7 +493,7 @@ async def test_groups_that_are_left_out_wait_for_another_rebuild_or_one_recovery
         await give_up(controller, 3)
     with pytest.raises(Refused, match=r"needs group [34], which is lost"):
         await controller.leave([4])
-    need_all_left_out([3, 4], await rig.config(), rig.solo.repairs())
+    require_all_left_out([3, 4], await rig.config(), rig.solo.repairs())
     await controller.move(0, 2)
     await give_up(controller, 1)
     await rebuild(rig, 2, 3, 4)
@@ -554,7 +554,7 @@ def test_a_frozen_or_deleted_shard_gets_an_owner_only_if_no_later_copy_can_exist
     addresses = {gid: (f"at-{gid}",) for gid in range(1, 10)}
     found = {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in enumerate(records, 1)}
     if owner is None:
-        with pytest.raises(Unclear):
+        with pytest.raises(OwnerUnknown):
             decide(1, found, lost)
     else:
         assert decide(1, found, lost).owners == [owner]

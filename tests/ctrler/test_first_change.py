@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.first_change import refuse_a_past
+from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused, Unavailable
 from shardkv.replies import ShardStatus
 
@@ -37,4 +37,4 @@ async def test_only_a_peer_that_shows_the_first_shards_in_the_end_is_believed(an
             return [0, [list(ShardStatus(shard, *state, None, 0, 0, 0, 0)) for shard, state in enumerate(states)]]
 
     with pytest.raises(Refused, match="has had shards") if refused else nullcontext():
-        await refuse_a_past(FIRST, [Group()], heard=[1])
+        await require_unused_groups(FIRST, [Group()], used_groups=[1])

@@ -153,13 +153,13 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
         await control.init({1: real._addresses})
         twin = start_twin(cluster, 1)
         await control.report(1, {"server-1-0": twin._addresses[0]})
-        assert not identity_of(real) and not (await api.overview(control)).nameless
+        assert not identity_of(real) and not (await api.overview(control)).groups_without_identity
         with pytest.raises(Refused, match="group 1 at server-1-0-twin: it does not hold shard 0"):
             await api.upgrade(control, LEVEL)
-        assert not identity_of(twin) and (await api.overview(control)).nameless == (1,)
+        assert not identity_of(twin) and (await api.overview(control)).groups_without_identity == (1,)
         await control.report(1, {"server-1-0": real._addresses[0]})
         await api.upgrade(control, LEVEL)
-        assert identity_of(real) and not (await api.overview(control)).nameless
+        assert identity_of(real) and not (await api.overview(control)).groups_without_identity
         await twin_is_refused(cluster, twin)
 
     simulate(main, limit_s=200.0)
@@ -173,7 +173,9 @@ def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_k
         for change in (control.init, control.join):
             with pytest.raises(Refused, match=r"were renewed.*`shardkv ctrl rebuild`"):
                 await change({3: spare._addresses})
-        assert (await api.overview(control)).due == "rebuild" and "ctrl rebuild" in (await control.status())["trouble"]
+        assert (await api.overview(control)).pending_work == "rebuild" and "ctrl rebuild" in (await control.status())[
+            "trouble"
+        ]
         await control._group.call(api.Control.STANDING, [2, addresses_of(old)[2]], deadline_s=5)  # as its peers do
         assert (await api.overview(control)).peers == {2: addresses_of(old)[2]}
         with pytest.raises(Refused, match="group 2 answers, and has shards: leave out --lost 2"):

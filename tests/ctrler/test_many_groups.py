@@ -11,8 +11,8 @@ from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MOVES_AT_ONCE
 from shardkv.ctrler.config_store import NEXT, pack_config, unpack_config
-from shardkv.ctrler.fan_out import TURNS, in_turns
-from shardkv.ctrler.first_change import refuse_a_past
+from shardkv.ctrler.fan_out import BATCHES_MAX, in_batches
+from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused
 from shardkv.replies import ShardStatus
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
@@ -74,7 +74,7 @@ async def test_a_peer_of_an_earlier_release_is_asked_for_all_shards():
             return [0, [list(ShardStatus(0, "serving", 5, None, 0, 0, 0, 0))]]
 
     with pytest.raises(Refused, match="has had shards"):
-        await refuse_a_past(ShardConfig(1, (1,), {1: ("a",)}), [Group()], heard=[])
+        await require_unused_groups(ShardConfig(1, (1,), {1: ("a",)}), [Group()], used_groups=[])
 
 
 def test_a_stored_configuration_is_parsed_once():
@@ -82,7 +82,7 @@ def test_a_stored_configuration_is_parsed_once():
     assert unpack_config(pack_config(config)) is unpack_config(pack_config(config))
 
 
-@pytest.mark.parametrize("groups", [0, 3, TURNS, TURNS + 1, 400])
+@pytest.mark.parametrize("groups", [0, 3, BATCHES_MAX, BATCHES_MAX + 1, 400])
 async def test_many_groups_take_few_turns(groups, autojump_clock):
     done = []
 
@@ -90,9 +90,9 @@ async def test_many_groups_take_few_turns(groups, autojump_clock):
         await trio.sleep(1)
         done.append(gid)
 
-    await in_turns(range(groups), work)
+    await in_batches(range(groups), work)
     assert sorted(done) == list(range(groups))
-    assert trio.current_time() <= TURNS
+    assert trio.current_time() <= BATCHES_MAX
 
 
 async def test_the_first_group_that_fails_is_named(autojump_clock):
@@ -102,4 +102,4 @@ async def test_the_first_group_that_fails_is_named(autojump_clock):
             raise Refused(f"group {gid}")
 
     with pytest.raises(Refused, match="group 30"):
-        await in_turns(range(400), work)
+        await in_batches(range(400), work)

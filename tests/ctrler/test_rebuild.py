@@ -10,7 +10,7 @@ from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.rebuild import Unclear, decide
+from shardkv.ctrler.rebuild import OwnerUnknown, decide
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.group_machine import GroupMachine
@@ -89,14 +89,14 @@ def test_of_two_groups_that_serve_a_shard_neither_is_chosen(records):
     ],
 )
 def test_a_frozen_copy_is_not_served_if_a_later_one_may_have_been_on_lost_disks(records):
-    with pytest.raises(Unclear, match="--lost"):
+    with pytest.raises(OwnerUnknown, match="--lost"):
         decided(records)
 
 
 @pytest.mark.parametrize("lost", [(), (3,)])
 @pytest.mark.parametrize("records", [{1: frozen(5, 4)}, {1: frozen(5, 2), 2: deleted(6, 4)}])
 def test_a_group_that_a_shard_went_to_must_be_asked(records, lost):
-    with pytest.raises(Unclear) as unclear:
+    with pytest.raises(OwnerUnknown) as unclear:
         decided(records, lost)
     assert unclear.value.hints == {4: ("at-4",)}
 

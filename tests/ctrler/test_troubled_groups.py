@@ -77,7 +77,7 @@ async def test_a_group_of_the_same_level_is_not_raised(rig):
 @pytest.mark.parametrize("silent", [0, 1])
 @on_fakes
 async def test_the_first_change_installs_nothing_while_a_group_is_silent_or_if_it_has_a_past(rig, silent):
-    controller = rig.controller(heard=())
+    controller = rig.controller(used_groups=())
     rig[2].box.do(Install(0, 5, EMPTY_SUMMARY))
     rig[2].down = bool(silent)
     join = await rig.begin(controller.join, at(1, 2), wait_s=12)
@@ -93,7 +93,7 @@ async def test_the_first_change_installs_nothing_while_a_group_is_silent_or_if_i
 @on_fakes
 async def test_the_first_change_creates_no_shard_while_a_copy_from_a_folder_is_unfinished(rig):
     """`up --from` has sent one page to group 2. Run again, it would skip each shard that is served."""
-    controller = rig.controller(heard=())
+    controller = rig.controller(used_groups=())
     rig[2].box.do(InstallChunk(1, 1, b"", b""))
     rig[2].box.do(InstallChunk(3, 1, b"", encode_entries([(b"\0a", bytes(7) + b"\1")])))
     join = await rig.begin(controller.join, at(1, 2))
@@ -110,7 +110,7 @@ async def test_a_join_during_a_copy_from_a_folder_is_told_to_let_the_copy_finish
     """`up --from` has installed one of the two shards of group 2. A rebuild would publish a cluster without the others."""
     rig[2].box.do(Install(1, 1, EMPTY_SUMMARY))
     rig[2].down = bool(silent)
-    join = await rig.begin(rig.controller(heard=()).join, at(1, 2), wait_s=12)
+    join = await rig.begin(rig.controller(used_groups=()).join, at(1, 2), wait_s=12)
     rig[2].down = False
     assert "if `shardkv up --from FOLDER` is filling this cluster, let it finish" in str(await join.end())
 
@@ -118,9 +118,9 @@ async def test_a_join_during_a_copy_from_a_folder_is_told_to_let_the_copy_finish
 @on_fakes
 async def test_the_own_shards_of_an_interrupted_first_change_are_no_past(rig):
     rig[1].before(Install, trio.sleep_forever)
-    await (await rig.begin(rig.controller(heard=()).join, at(1))).kill()
+    await (await rig.begin(rig.controller(used_groups=()).join, at(1))).kill()
     assert len(rig[1].shards()) == 3
-    await rig.controller(heard=[1]).init_controller()
+    await rig.controller(used_groups=[1]).init_controller()
     assert await rig.owners() == (1, 1, 1, 1)
 
 

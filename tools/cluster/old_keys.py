@@ -78,11 +78,11 @@ def revived_text(kept: Sequence[Grant] | None) -> str:
 
 def refuse_half_restored(manifest: Manifest) -> None:
     """Call this before anything but the restore makes a first configuration. Raises `Refused`."""
-    from shardkv.ctrler.first_change import DUE_TEXT
+    from shardkv.ctrler.first_change import PENDING_WORK_TEXT
     from shardkv.errors import Refused
 
     if manifest.origin.kind == "restore":
-        raise Refused(DUE_TEXT["restore"])
+        raise Refused(PENDING_WORK_TEXT["restore"])
 
 
 def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:

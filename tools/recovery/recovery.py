@@ -25,8 +25,8 @@ from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
-from shardkv.ctrler.rebuild import LOST_S, has_shards, holdings, listed, need_level
-from shardkv.ctrler.recovery import OtherRecovery, need_all_left_out
+from shardkv.ctrler.rebuild import LOST_S, has_shards, holdings, listed, require_repair_level
+from shardkv.ctrler.recovery import OtherRecovery, require_all_left_out
 from shardkv.ctrler.repairs import RECOVERY, Repairs
 from shardkv.ctrler.request_types import Addresses, RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -157,7 +157,7 @@ class Recovery:
     async def plan(self) -> Plan | None:
         """None if this request has recovered the groups already. Raises `Refused`, `Unavailable`."""
         client, lost = self._client, set(self._lost)
-        need_level(await api.cluster_level(client), "a recovery")
+        require_repair_level(await api.cluster_level(client), "a recovery")
         routing = await client.routing()
         made, retired = await api.repairs(client)
         current, following = routing.current, routing.next
@@ -172,7 +172,7 @@ class Recovery:
         if done:
             return None
         plan, repairs = Plan(), Repairs(retired=frozenset(retired), made=tuple(made))
-        need_all_left_out(lost, current, repairs)
+        require_all_left_out(lost, current, repairs)
         num = None if following is None else following.num  # `made` was read later, and may have a later change
         running = [one for one in made if one.kind == RECOVERY and one.num == num and lost & set(one.lost)]
         if running and set(running[0].lost) != lost & current.groups.keys():

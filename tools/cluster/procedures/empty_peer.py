@@ -186,7 +186,7 @@ async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
     gid, client = settings.gid, controller_client(rpc, settings.controllers)
     try:
         members = (await client.routing(deadline_s=FIND_S)).addresses
-        due, retired = (await api.overview(client, FIND_S)).due, (await api.repairs(client, FIND_S))[1]
+        due, retired = (await api.overview(client, FIND_S)).pending_work, (await api.repairs(client, FIND_S))[1]
     except KvError:
         raise _Wait(f"the controllers must say that group {gid} is new, and do not answer") from None
     if gid in members or gid in retired:

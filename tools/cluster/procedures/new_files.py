@@ -8,7 +8,7 @@ from pathlib import Path
 
 from shardkv.client.router import Routing
 from shardkv.ctrler.api import ControllerClient, repairs
-from shardkv.ctrler.first_change import REBUILD_THEM
+from shardkv.ctrler.first_change import REBUILD_ADVICE
 from shardkv.errors import Refused
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import CA_FILE, MANIFEST_FILE, peer_name, settings_file
@@ -116,11 +116,11 @@ async def refuse_if_used(folder: Path, joining: int) -> None:
     if manifest.origin.kind == "folder":
         raise Refused("the copy into this cluster is not finished: run `shardkv up --from` again with the same folder")
     if manifest.published:
-        raise Refused(f"the cluster has had a configuration: {REBUILD_THEM}")
+        raise Refused(f"the cluster has had a configuration: {REBUILD_ADVICE}")
     async with open_cluster(manifest) as remote:
         for status in running(await remote.peers()):
             if status["gid"] not in (0, joining) and any(state != "absent" for _, state, *_ in status["shards"]):
-                raise Refused(f"group {status['gid']} has had shards: {REBUILD_THEM}")
+                raise Refused(f"group {status['gid']} has had shards: {REBUILD_ADVICE}")
 
 
 async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequence[str]) -> bool:

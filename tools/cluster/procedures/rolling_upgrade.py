@@ -50,7 +50,10 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
     levels = group_levels(rows)
     if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
         raise NotUpgraded(f"the cluster is at level {levels[0]}, but {_obstacles(old)}: restart it with the new one")
-    if all(levels.get(row["gid"], 0) >= LEVEL for row in rows) and not (await overview(cluster.controllers)).nameless:
+    if (
+        all(levels.get(row["gid"], 0) >= LEVEL for row in rows)
+        and not (await overview(cluster.controllers)).groups_without_identity
+    ):
         return Upgraded(levels[0], raised=False, unchecked=_obstacles(rows))
     if obstacles := _obstacles(rows):
         raise NotUpgraded(f"level {LEVEL} needs every peer: {obstacles}. Nothing was changed")

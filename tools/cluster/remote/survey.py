@@ -99,12 +99,12 @@ async def _with_told(situation: Situation, told: Told) -> Situation:
     return replace(
         situation,
         num=told.routing.current.num,
-        due=told.overview.due,
+        due=told.overview.pending_work,
         members=frozenset(told.routing.addresses),
         left_out=Repairs(made=tuple(made)).left_out,
         retired=frozenset(retired),
         recoveries=[BegunRecovery.of(one.asked) for one in api.recoveries_in(status) if not one.done],
-        nameless=told.overview.nameless,
+        nameless=told.overview.groups_without_identity,
     )
 
 

@@ -24,7 +24,7 @@ from shardkv.ctrler.config_store import (
     unpack_config,
     unpack_past,
 )
-from shardkv.ctrler.first_change import RESTORING, due_of, is_renewed
+from shardkv.ctrler.first_change import RESTORING, is_renewed, pending_work
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import VersionedMachine
@@ -292,7 +292,7 @@ def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
             if outcome is None and config is not None and config.groups.keys() & one.lost
         ],
         "left_out": sorted(past.until(num).left_out),
-        "due": "" if num else due_of(renewed, past.epoch, restoring),
+        "due": "" if num else pending_work(renewed, past.epoch, restoring),
         "targets": sorted(change.config.groups) if change is not None and change.config.num > num else [],
     }
 
