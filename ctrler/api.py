@@ -167,16 +167,16 @@ def checked_gid(value: Any) -> int:
 
 def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
     """`value` as {gid: addresses}."""
-    found: dict[int, tuple[str, ...]] = {}
+    groups: dict[int, tuple[str, ...]] = {}
     for item in array(value):
         gid, addresses = array(item, 2)
         servers = tuple(array(addresses))
         if not 0 < len(servers) <= MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in servers):
             raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {shown(addresses)}")
-        found[checked_gid(gid)] = servers
-    if not found:
+        groups[checked_gid(gid)] = servers
+    if not groups:
         raise CodecError("no group is named")
-    return found
+    return groups
 
 
 def checked_gids(value: Any) -> list[int]:
@@ -241,7 +241,7 @@ def _checked_text(value: Any) -> str:
 def checked_repair(value: Any) -> Repair:
     """`value` as a `Repair`."""
     kind, after, num, lost, text = array(value, 5)
-    numbers = (checked_int(one, 0, MAX_NUM, "a number") for one in (after, num))
+    numbers = (checked_int(field, 0, MAX_NUM, "a number") for field in (after, num))
     return Repair(
         _checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), _checked_text(text)
     )
@@ -374,7 +374,7 @@ def _history_of(reply: Reply) -> list[PastConfig]:
     history = []
     for row in array(reply.fields[0]):
         num, text, request, begun_ms, in_force_ms = array(row, 5)
-        if type(text) is not str or any(type(one) is not int for one in (num, begun_ms, in_force_ms)):
+        if type(text) is not str or any(type(field) is not int for field in (num, begun_ms, in_force_ms)):
             raise CodecError(f"not a past configuration: {shown(row)}")
         try:
             config = ShardConfig.from_json(text)
@@ -413,10 +413,10 @@ def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
     """What a cancel without a request means: the running change, or else the one unfinished recovery."""
     if status["next"] != status["current"]:
         return int(status["next"])
-    unfinished = [one.asked.id for one in recoveries_in(status) if not one.done]
+    unfinished = [recovery.asked.id for recovery in recoveries_in(status) if not recovery.done]
     if len(unfinished) != 1:
         several = ", and several recoveries are unfinished: name a request that `shardkv ctrl status` shows"
-        raise Refused("no change runs" + several * bool(unfinished))
+        raise Refused("no change runs" + (several if unfinished else ""))
     return unfinished[0]
 
 

@@ -109,9 +109,9 @@ class Attempt:
         back = [move for move in self._moves if decided.shards[move.shard] == old.shards[move.shard]]
         if not back:
             return set()
-        untold = await self._for_each(back, self._mover.keep)
+        unreached = await self._for_each(back, self._mover.keep)
         given = {CleanupTask(move.target.gid, move.shard, self._num) for move in back if move.target is not None}
-        return given | {CleanupTask(old.shards[shard], shard, self._num, keep=True) for shard in untold}
+        return given | {CleanupTask(old.shards[shard], shard, self._num, keep=True) for shard in unreached}
 
     async def _for_each(self, moves: Sequence[Move], do: Callable[[Move], Awaitable[bool]]) -> set[int]:
         """Call `do` for each move, some at the same time. Returns the shards for which it returned False."""
@@ -119,7 +119,7 @@ class Attempt:
         stay: set[int] = set()
         in_order = iter(moves)
 
-        async def one() -> None:
+        async def do_next_move() -> None:
             await room.acquire()
             move = next(in_order)  # tasks get their turns in any order
             if not await do(move):
@@ -128,7 +128,7 @@ class Attempt:
 
         self._progress.trouble = ""
         try:
-            await until_error([one] * len(moves), MOVE_ERRORS)
+            await until_error([do_next_move] * len(moves), MOVE_ERRORS)
         except UnexpectedReply as error:
             self._progress.trouble = str(error)
             raise

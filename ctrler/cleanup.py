@@ -80,7 +80,9 @@ class Cleaner:
         """What must be deleted after change `num`."""
         old, new = [self.configs.get(n) or (await self._records.past(n)).config for n in (num - 1, num)]
         pairs = enumerate(zip(old.shards, new.shards, strict=True))
-        return {CleanupTask(had, shard, num) for shard, (had, has) in pairs if had not in (has, NOBODY)}
+        return {
+            CleanupTask(old_gid, shard, num) for shard, (old_gid, new_gid) in pairs if old_gid not in (new_gid, NOBODY)
+        }
 
     async def add_tasks(self, tasks: set[CleanupTask]) -> None:
         """Remember these tasks for the next cleanup."""
@@ -100,22 +102,24 @@ class Cleaner:
         room = trio.CapacityLimiter(DELETES_AT_ONCE)
         done: set[CleanupTask] = set()
 
-        async def shard_of(group: ShardGroup, changes: Sequence[CleanupTask]) -> None:
+        async def clean_shard(group: ShardGroup, shard_tasks: Sequence[CleanupTask]) -> None:
             async with room:
-                for one in changes:  # in the order of their numbers: a copy is revoked under the number that brought it
+                for (
+                    task
+                ) in shard_tasks:  # in the order of their numbers: a copy is revoked under the number that brought it
                     if group.gid in self.unreachable:
                         return
                     try:
-                        if await finish_cleanup(group, one, DELETE_S):
-                            done.add(one)
+                        if await finish_cleanup(group, task, DELETE_S):
+                            done.add(task)
                     except Unavailable:
                         self.unreachable.add(group.gid)
 
         gids = sorted({task.gid for task in tasks})
         groups = {gid: self.groups.get(gid) or await self._directory.group(gid) for gid in gids}
         async with trio.open_nursery() as nursery:
-            for (gid, _), changes in groupby(sorted(tasks), key=itemgetter(0, 1)):
-                nursery.start_soon(shard_of, groups[gid], list(changes))
+            for (gid, _), shard_tasks in groupby(sorted(tasks), key=itemgetter(0, 1)):
+                nursery.start_soon(clean_shard, groups[gid], list(shard_tasks))
         return done
 
     async def forget(self, gid: int) -> None:
@@ -123,7 +127,7 @@ class Cleaner:
         still have to hear that it keeps a shard."""
         if gid in (await self._records.read_state()).members:
             raise Refused(f"group {gid} is a member of the configuration: it must leave first")
-        await self.change_tasks(lambda tasks: frozenset(one for one in tasks if one.gid != gid))
+        await self.change_tasks(lambda tasks: frozenset(task for task in tasks if task.gid != gid))
 
 
 async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float) -> bool:

@@ -234,10 +234,10 @@ def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, 
     named and the record is from another."""
     if value is None:
         return {}, 0
-    found, written_in, *more = unpack_record(value, 3 if len(array(loads_stored(value))) == 4 else 2)
-    if type(found) is not dict or any(type(k) is not str or type(v) is not str for k, v in found.items()):
-        raise CodecError(f"not the addresses of a group: {found!r:.60}")
-    return (found, checked_identity(more[0]) if more else 0) if cluster in (None, written_in) else ({}, 0)
+    addresses, written_in, *more = unpack_record(value, 3 if len(array(loads_stored(value))) == 4 else 2)
+    if type(addresses) is not dict or any(type(k) is not str or type(v) is not str for k, v in addresses.items()):
+        raise CodecError(f"not the addresses of a group: {addresses!r:.60}")
+    return (addresses, checked_identity(more[0]) if more else 0) if cluster in (None, written_in) else ({}, 0)
 
 
 # --- the stores ------------------------------------------------------------------------------------------------------
@@ -291,13 +291,13 @@ class LocalStore:
                 self._group.when_readable(lambda view: self._machine.read(view, Method.GET, args), answer.set)
             else:
                 answer.set(self._machine.read(self._group.view, Method.GET, args))
-            found = await answer.wait()
-            if not isinstance(found, NotLeader | Unknown):
+            result = await answer.wait()
+            if not isinstance(result, NotLeader | Unknown):
                 break
             if not self._group.is_leader():
                 raise Unavailable("this peer does not lead")
             await trio.sleep(BUSY_S)
-        row = get_result(decode_reply(found, OK_FIELDS[Method.GET]))
+        row = get_result(decode_reply(result, OK_FIELDS[Method.GET]))
         if row is None:
             raise NoKey(f"no such key: {key!r}")
         return row
@@ -307,8 +307,8 @@ class LocalStore:
         operation = own(encode_command(Put(key.encode(), value, version)))
         answer = _Answer()
         self._group.submit(operation, answer.set)
-        found: OperationOutcome = await answer.wait()
-        match found:
+        outcome: OperationOutcome = await answer.wait()
+        match outcome:
             case Applied(reply=body):
                 return result_of(decode_reply(body, 1), number_of)
             case Unknown(why):
@@ -316,7 +316,7 @@ class LocalStore:
             case NotLeader() | NotTaken():
                 raise Unavailable("this peer does not lead, or cannot accept the write now")
             case _:
-                assert_never(found)
+                assert_never(outcome)
 
 
 class _Answer:

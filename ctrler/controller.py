@@ -424,7 +424,7 @@ class Controller:
         change, num = state.running, state.current.num
         steps = tuple(self._progress.steps[s] for s in sorted(self._progress.steps))
         trouble = self._progress.trouble or next((step.trouble for step in steps if step.trouble), "")
-        left = Counter(gid for gid, _ in {(one.gid, one.shard) for one in cleanup.tasks})
+        left = Counter(gid for gid, _ in {(task.gid, task.shard) for task in cleanup.tasks})
         following, cancelled = (num, False) if change is None else (change.config.num, bool(change.cancelled))
         copies = {} if change is None else self._progress.copies.get(following, {})
         return Status(num, following, cleanup.num, steps, trouble, cancelled, left, copies, self._progress.fallbacks)
@@ -517,7 +517,7 @@ def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) ->
     asked, num = change.config, decided.num
     if decided == asked:
         return ChangeOutcome(num)
-    stay = [(gid, had) for gid, had in zip(asked.shards, decided.shards, strict=True) if gid != had]
+    stay = [(gid, old_gid) for gid, old_gid in zip(asked.shards, decided.shards, strict=True) if gid != old_gid]
     if num in causes:
         why = causes[num]
     elif change.cancelled is Cancel.SILENCE:
@@ -525,5 +525,5 @@ def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) ->
     elif change.cancelled or any(gid != NOBODY for gid, _ in stay):
         why = ""
     else:
-        why = f"groups {sorted({had for _, had in stay})} still hold keys"
+        why = f"groups {sorted({old_gid for _, old_gid in stay})} still hold keys"
     return ChangeOutcome(num, cancelled_text(num, why))

@@ -40,12 +40,12 @@ def server_names(gid: int, count: int) -> tuple[str, ...]:
     return tuple(peer_name(gid, i) for i in range(count))
 
 
-def _merged(known: Mapping[str, str], told: Mapping[str, str], removed: Callable[[int], bool]) -> dict[str, str]:
+def _merged(known: Mapping[str, str], reported: Mapping[str, str], removed: Callable[[int], bool]) -> dict[str, str]:
     """The addresses of a group after a report. A freeze takes no more than a group can have peers. If there are more, some
     are of removed peers, probably the oldest; the group's leader will tell."""
-    numbers = {name: (split_name(name) or (0, -1))[1] for name in known if name not in told}
+    numbers = {name: (split_name(name) or (0, -1))[1] for name in known if name not in reported}
     others = sorted((name for name, peer in numbers.items() if peer < 0 or not removed(peer)), key=numbers.__getitem__)
-    return {name: known[name] for name in others[max(0, len(others) + len(told) - MAX_SERVERS) :]} | dict(told)
+    return {name: known[name] for name in others[max(0, len(others) + len(reported) - MAX_SERVERS) :]} | dict(reported)
 
 
 class GroupDirectory:

@@ -33,7 +33,7 @@ async def until_error(
     errors: list[Exception] = []
     running = scope or trio.CancelScope()
 
-    async def one(task: Callable[[], Awaitable[object]]) -> None:
+    async def run_task(task: Callable[[], Awaitable[object]]) -> None:
         try:
             await task()
         except expected as error:
@@ -41,24 +41,24 @@ async def until_error(
             running.cancel()
 
     with running:
-        await for_all(tasks, one)
+        await for_all(tasks, run_task)
     if errors:
         raise errors[0]
 
 
 async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Do something with all groups at the same time. At the end, raise `Refused` for those that refuse or are silent."""
-    behind: list[str] = []
+    problems: list[str] = []
 
-    async def one(group: T) -> None:
+    async def work_on(group: T) -> None:
         try:
             await work(group)
         except (Refused, Unavailable) as problem:
-            behind.append(str(problem))
+            problems.append(str(problem))
 
-    await for_all(groups, one)
-    if behind:
-        raise Refused("; ".join(sorted(behind)))
+    await for_all(groups, work_on)
+    if problems:
+        raise Refused("; ".join(sorted(problems)))
 
 
 async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
@@ -66,7 +66,7 @@ async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]
     time. If it fails, the turn is finished, and the error of its first group is raised."""
     errors: dict[int, Exception] = {}
 
-    async def one(index: int) -> None:
+    async def work_on(index: int) -> None:
         try:
             await work(groups[index])
         except Exception as error:  # noqa: BLE001  # tidy: the caller gets it, and not in a group
@@ -75,8 +75,8 @@ async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]
     at_once = max(1, ceil(len(groups) / BATCHES_MAX))
     for first in range(0, len(groups), at_once):
         if at_once == 1:
-            await one(first)
+            await work_on(first)
         else:
-            await for_all(range(len(groups))[first : first + at_once], one)
+            await for_all(range(len(groups))[first : first + at_once], work_on)
         if errors:
             raise errors[min(errors)]

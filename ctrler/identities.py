@@ -29,29 +29,29 @@ from shardkv.protocol import Method
 
 async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
     """Whether one of these peers has the identity. One that is silent, or still empty, has not."""
-    found = []
+    matching = []
 
     async def ask(peer: ShardGroup) -> None:
         with suppress(Unavailable, Refused):
             if await peer.call(Method.IDENTITY, [], deadline_s=ANSWER_S) == [Code.OK, identity]:
-                found.append(peer)
+                matching.append(peer)
                 nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         for peer in peers:
             nursery.start_soon(ask, peer)
-    return bool(found)
+    return bool(matching)
 
 
 async def identities_of(peers: Mapping[str, ShardGroup]) -> dict[str, int]:
     """The identity that each of these peers shows, 0 if it has none. Those that do not answer are left out."""
-    found = {}
+    identities = {}
 
     async def ask(address: str) -> None:
         with suppress(Unavailable, Refused):
             match await peers[address].call(Method.IDENTITY, [], deadline_s=ANSWER_S):
                 case [Code.OK, int(identity)]:
-                    found[address] = identity
+                    identities[address] = identity
 
     await for_all(peers, ask)
-    return found
+    return identities

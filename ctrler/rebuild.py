@@ -61,9 +61,10 @@ class OwnerUnknown(Refused):
 
 def listed(word: str, numbers: Collection[int]) -> str:
     """Such as "group 1" and "shards 0, 4, 5"."""
-    some = sorted(numbers)
-    more = f" and {len(some) - 20} more" * (len(some) > 20)
-    return f"{word}{'s' * (len(some) != 1)} {', '.join(map(str, some[:20]))}{more}"
+    ordered = sorted(numbers)
+    more = f" and {len(ordered) - 20} more" if len(ordered) > 20 else ""
+    noun = word if len(ordered) == 1 else f"{word}s"
+    return f"{noun} {', '.join(map(str, ordered[:20]))}{more}"
 
 
 def require_repair_level(level: int, what: str) -> None:
@@ -84,10 +85,10 @@ async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
 async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
     """Whether a group that is called lost answers, and has a copy of a shard."""
     try:
-        found = await holdings(group, deadline_s)
+        held = await holdings(group, deadline_s)
     except (Unavailable, Refused):
         return False
-    return any(_has_copy(found, shard) for shard in found.shards)
+    return any(_has_copy(held, shard) for shard in held.shards)
 
 
 # --- who owns what ---------------------------------------------------------------------------------------------------
@@ -105,19 +106,19 @@ class Decision:
 
 
 def decide(
-    shards: int, found: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
+    shards: int, answers: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
 ) -> Decision:
     """`retired` groups have no shards any more. Raises `OwnerUnknown`, and `Refused` if the groups contradict each other."""
     decision = Decision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
     by_shard: dict[int, dict[int, Holding]] = {}
-    for gid, its in found.items():
-        for shard, record in its.shards.items():
+    for gid, held in answers.items():
+        for shard, record in held.shards.items():
             by_shard.setdefault(shard, {})[gid] = record
     for shard in range(shards):
         records = by_shard.get(shard, {})
-        owner = _owner(shard, records, found.keys(), lost)
+        owner = _owner(shard, records, answers.keys(), lost)
         if owner is not None:
             decision.owners.append(owner)
             decision.tasks |= {
@@ -125,21 +126,22 @@ def decide(
                 for gid, record in records.items()
                 if record.state != State.DELETED and (gid, record.state) != (owner, State.SERVING)
             }
-            decision.undone += [shard] * (records[owner].state == State.FROZEN)
+            if records[owner].state == State.FROZEN:
+                decision.undone.append(shard)
             continue
         by_age = sorted(records.items(), key=lambda item: -item[1].num)
-        went = {gid: one.gid for gid, one in by_age if one.gid is not None and one.gid not in found}
-        unasked = {to: found[gid].addresses[to] for gid, to in went.items() if to not in (NOBODY, *lost, *retired)}
+        sent_to = {gid: record.gid for gid, record in by_age if record.gid is not None and record.gid not in answers}
+        unasked = {to: answers[gid].addresses[to] for gid, to in sent_to.items() if to not in (NOBODY, *lost, *retired)}
         hints |= unasked
         if lost and not unasked:
-            decision.owners.append(next((to for to in went.values() if to in lost), min(lost)))
+            decision.owners.append(next((to for to in sent_to.values() if to in lost), min(lost)))
             decision.orphans.append(shard)
         elif not lost and by_age and by_age[0][1].gid == NOBODY:  # the last group has left
             decision.owners.append(NOBODY)
         else:
             unclear.append(shard)
     if unclear:
-        asked = f"none of {listed('group', found)} has" if len(found) > 1 else "no group that was found has"
+        asked = f"none of {listed('group', answers)} has" if len(answers) > 1 else "no group that was found has"
         way = "start the group that has them, or name it with --lost GID"
         raise OwnerUnknown(f"{asked} {listed('shard', unclear)}: {way}", hints)
     return decision
@@ -174,9 +176,11 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
     if target.num == last.num:
         return owner
     # The target has seen later changes, so it may have served the shard and passed it on.
-    if any(one.gid is not None and one.brought_by >= last.num for gid, one in records.items() if gid != owner):
+    if any(other.gid is not None and other.brought_by >= last.num for gid, other in records.items() if gid != owner):
         return None
-    passed_on = any(one.num > last.num and one.gid is not None and one.gid not in asked for one in records.values())
+    passed_on = any(
+        other.num > last.num and other.gid is not None and other.gid not in asked for other in records.values()
+    )
     return None if lost or passed_on else owner
 
 
@@ -184,7 +188,7 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
 
 
 class _Survey(NamedTuple):
-    found: dict[int, Holdings]
+    answers: dict[int, Holdings]
     decision: Decision
 
 
@@ -221,23 +225,25 @@ class Rebuild:
             if self._highest > self._level.committed():
                 await raise_cluster(self._level, [], self._highest)
             epoch = _epoch_after(
-                [controller.repairs().epoch, *(one.epoch for one in first.found.values())], now_ms, request
+                [controller.repairs().epoch, *(held.epoch for held in first.answers.values())], now_ms, request
             )
             await controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
-            found, decision = await self._survey(epoch)
+            answers, decision = await self._survey(epoch)
             # The surveys may have waited long, and may have found the addresses of a lost group.
             await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
         lost = self._lost if decision.orphans else frozenset()
         # A recovery looks among the members for frozen copies of the shards that it brings back.
         orphans = set(decision.orphans)
-        holders = {gid for gid, its in found.items() for shard in its.shards.keys() & orphans if _has_copy(its, shard)}
+        holders = {
+            gid for gid, held in answers.items() for shard in held.shards.keys() & orphans if _has_copy(held, shard)
+        }
         members = sorted({*decision.owners, *lost, *holders} - {NOBODY})
         await in_batches(list(self._groups().items()), lambda known: self._report(*known))
         names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
-        highest = max([current.num, *(one.num for its in found.values() for one in its.shards.values())])
-        config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(its) for gid, its in names.items()})
+        highest = max([current.num, *(record.num for held in answers.values() for record in held.shards.values())])
+        config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(peers) for gid, peers in names.items()})
         repair = Repair(
-            REBUILD, current.num, config.num, tuple(sorted(lost)), self._description(found, members, decision)
+            REBUILD, current.num, config.num, tuple(sorted(lost)), self._description(answers, members, decision)
         )
         await controller.cleaner.change_tasks(lambda tasks: frozenset(decision.tasks))
         retired = self._retired | (self._lost - lost)
@@ -275,24 +281,26 @@ class Rebuild:
 
     async def _survey(self, epoch: int) -> _Survey:
         """Ask all groups, also those that turn up meanwhile."""
-        found: dict[int, Holdings] = {}
+        answers: dict[int, Holdings] = {}
         until = trio.current_time() + HEAR_S
         while True:
-            new = {gid: at for gid, at in self._groups().items() if gid not in found and gid not in self._lost}
-            found |= await self._ask(new, epoch)
-            if self._groups().keys() - found.keys() - self._lost:
+            new = {gid: at for gid, at in self._groups().items() if gid not in answers and gid not in self._lost}
+            answers |= await self._ask(new, epoch)
+            if self._groups().keys() - answers.keys() - self._lost:
                 continue
             try:
-                return _Survey(found, decide(self._controller.shards, found, self._lost, self._retired))
+                return _Survey(answers, decide(self._controller.shards, answers, self._lost, self._retired))
             except OwnerUnknown as unclear:
                 hints = unclear.hints
-                self._hinted |= {gid: {peer_name(gid, n): one for n, one in enumerate(at)} for gid, at in hints.items()}
+                self._hinted |= {
+                    gid: {peer_name(gid, n): address for n, address in enumerate(at)} for gid, at in hints.items()
+                }
                 if not hints and trio.current_time() >= until:
                     raise
                 await trio.sleep(0.1)
 
     async def _ask(self, groups: Addresses, epoch: int) -> dict[int, Holdings]:
-        found: dict[int, Holdings] = {}
+        answers: dict[int, Holdings] = {}
         refusals: list[Refused] = []
 
         async def ask(gid: int) -> None:
@@ -300,8 +308,8 @@ class Rebuild:
             try:
                 await raise_group(group, self._level.committed(), GROUP_S)
                 level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=GROUP_S))
-                found[gid] = await holdings(GroupInEpoch(group, epoch))
-                self._highest = max(self._highest, level if found[gid].shards else 0)
+                answers[gid] = await holdings(GroupInEpoch(group, epoch))
+                self._highest = max(self._highest, level if answers[gid].shards else 0)
             except Unavailable as error:
                 if was_turned_away(error):
                     refusals.append(Refused(str(error)))
@@ -311,17 +319,17 @@ class Rebuild:
         await for_all(groups, ask)
         if refusals:
             raise refusals[0]
-        if silent := sorted(groups.keys() - found.keys()):
+        if silent := sorted(groups.keys() - answers.keys()):
             options = command("", lost=silent)
             advice = f"start a majority of the peers and try again, or go on with {options}"
             raise Refused(silent_text(listed("group", silent), GROUP_S, advice))
-        return dict(sorted(found.items()))
+        return dict(sorted(answers.items()))
 
-    def _description(self, found: Collection[int], members: Collection[int], decision: Decision) -> str:
-        parts = [f"rebuilt from {listed('group', found) if found else 'no group'}"]
+    def _description(self, answers: Collection[int], members: Collection[int], decision: Decision) -> str:
+        parts = [f"rebuilt from {listed('group', answers) if answers else 'no group'}"]
         if decision.undone:
             parts.append(f"the move of {listed('shard', decision.undone)} is undone")
-        if idle := set(found) - set(members):
+        if idle := set(answers) - set(members):
             parts.append(f"without shards, and so no member: {listed('group', idle)}")
         if self._lost:
             parts.append(f"lost: {listed('group', self._lost)}")
@@ -332,8 +340,8 @@ class Rebuild:
         return "; ".join(parts)
 
 
-def _has_copy(found: Holdings, shard: int) -> bool:
-    return shard in found.shards and found.shards[shard].state in _COPIES
+def _has_copy(held: Holdings, shard: int) -> bool:
+    return shard in held.shards and held.shards[shard].state in _COPIES
 
 
 def _epoch_after(seen: Collection[int], now_ms: int, request: bytes) -> int:

@@ -63,16 +63,20 @@ async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
     caller must have read the store just before."""
     if not (requests := controller.repairs().asked):
         return []
-    state, found = await controller.read_state(), []  # first: if a change ends now, its outcome is found
+    state, recoveries = await controller.read_state(), []  # first: if a change ends now, its outcome is found
     for asked in requests:
         num = state.running.config.num if state.running and state.running.request == asked.id else 0
         outcome = await controller.records.outcome_of(asked.id)
         done = state.members.isdisjoint(asked.lost)
-        made = {one.num for one in controller.repairs().made if one.kind == RECOVERY and {*one.lost} & {*asked.lost}}
+        made = {
+            repair.num
+            for repair in controller.repairs().made
+            if repair.kind == RECOVERY and {*repair.lost} & {*asked.lost}
+        }
         overtaken = not num and made and (done or (state.running and state.running.config.num in made))
         if not (outcome.cancelled if outcome else overtaken):
-            found.append(RecordedRecovery(asked, outcome.num if outcome else num, done))
-    return found
+            recoveries.append(RecordedRecovery(asked, outcome.num if outcome else num, done))
+    return recoveries
 
 
 async def retire(
@@ -92,12 +96,12 @@ async def retire(
         asked = None
     if asked is not None:
         await controller.records.replay(asked.id)  # raises if it was cancelled
-    cancelled = set(controller.repairs().asked) - {one.asked for one in await recorded_recoveries(controller)}
+    cancelled = set(controller.repairs().asked) - {recovery.asked for recovery in await recorded_recoveries(controller)}
 
     def add(repairs: Repairs) -> Repairs:
         if asked is not None:
-            kept = tuple(one for one in repairs.asked if one not in cancelled)
-            first = next((one for one in kept if set(one.lost) & set(gids)), None)
+            kept = tuple(stored for stored in repairs.asked if stored not in cancelled)
+            first = next((stored for stored in kept if set(stored.lost) & set(gids)), None)
             if first is not None and not first.same(asked):
                 raise OtherRecovery(first, done=current.groups.keys().isdisjoint(first.lost))
             repairs = repairs._replace(asked=kept if first else (*kept, asked))
@@ -118,12 +122,12 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
     if not lost:
         return current.num
     async with controller.records.recording_refusal(request):
-        for one in await recorded_recoveries(controller):
-            if one.asked.id != request and set(one.asked.lost) & set(lost):  # a command of an earlier release
-                raise OtherRecovery(one.asked)
+        for other in await recorded_recoveries(controller):
+            if other.asked.id != request and set(other.asked.lost) & set(lost):  # a command of an earlier release
+                raise OtherRecovery(other.asked)
         config = _config_after_recovery(current, lost, order, controller.repairs())
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
-        text = f"recovery of {listed('group', lost)}" + f": {order.text}" * bool(order.text)
+        text = f"recovery of {listed('group', lost)}" + (f": {order.text}" if order.text else "")
         repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
         # The operator's files may be older than what a member has reported.
         joining = {gid: addresses for gid, addresses in order.new_groups.items() if gid not in current.groups}
@@ -149,7 +153,9 @@ async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Co
         with suppress(Unavailable, Refused):  # then they only take space
             records = (await holdings(group)).shards
             frozen = [shard for shard in shards if shard in records and records[shard].state == State.FROZEN]
-            tasks |= {CleanupTask(group.gid, one, records[one].num) for one in frozen if records[one].num < config.num}
+            tasks |= {
+                CleanupTask(group.gid, shard, records[shard].num) for shard in frozen if records[shard].num < config.num
+            }
     await controller.cleaner.change_tasks(lambda known: known | tasks)
 
 
@@ -170,7 +176,7 @@ def _config_after_recovery(
         if shard not in order.held:
             counts[owners[shard]] += 1
     # The number gives the floor of the versions. It must be above every number that the lost groups have seen.
-    unseen = order.highest > current.num or any(one.kind == REBUILD and one.lost for one in repairs.made)
+    unseen = order.highest > current.num or any(repair.kind == REBUILD and repair.lost for repair in repairs.made)
     try:
         return ShardConfig(max(current.num + 1, order.highest + GAP if unseen else 0), tuple(owners), groups)
     except ValueError as error:
@@ -203,20 +209,20 @@ async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrd
 async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]:
     """Send an operator's command to a group, and return the reply. It may list shards, or copy and install one that the
     running recovery gives to this group. Raises `Refused`, `Maybe`, `CodecError`."""
-    found = decode_command(command)
-    if not isinstance(found, ListShards):
+    decoded = decode_command(command)
+    if not isinstance(decoded, ListShards):
         change = (await controller.read_state()).running
         if not (
-            isinstance(found, InstallChunk | Install)
+            isinstance(decoded, InstallChunk | Install)
             and change is not None
             and controller.repairs().of(change.config.num) is not None
-            and (found.num, found.shard in change.installs) == (change.config.num, True)
-            and change.config.shards[found.shard] == gid
+            and (decoded.num, decoded.shard in change.installs) == (change.config.num, True)
+            and change.config.shards[decoded.shard] == gid
             and not change.cancelled
         ):
             raise Refused("no recovery runs that needs this command")
     try:
         # It is encoded again, without an epoch that the caller may have given it.
-        return await (await controller.directory.group(gid)).command(encode_command(found), deadline_s=ANSWER_MAX_S)
+        return await (await controller.directory.group(gid)).command(encode_command(decoded), deadline_s=ANSWER_MAX_S)
     except Unavailable as silence:
         raise Maybe(str(silence)) from silence

@@ -14,7 +14,7 @@ CANCELLED_EARLY = f"it {_WAS_CANCELLED} before it began"
 
 def cancelled_text(num: int, cause: str) -> str:
     """The refusal of a change that was posted and then cancelled. There is no `cause` if an operator did that."""
-    return f"change {num} {_WAS_CANCELLED}" + (cause and f": {cause}")
+    return f"change {num} {_WAS_CANCELLED}" + (f": {cause}" if cause else "")
 
 
 def cause_in(reason: str) -> str:

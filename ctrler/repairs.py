@@ -52,11 +52,11 @@ class Repairs(NamedTuple):
 
     def of(self, num: int) -> Repair | None:
         """The repair with this number, if it is one."""
-        return next((one for one in self.made if one.num == num), None)
+        return next((repair for repair in self.made if repair.num == num), None)
 
     def until(self, num: int) -> Repairs:
         """Without the repairs after configuration `num`."""
-        return self._replace(made=tuple(one for one in self.made if one.num <= num))
+        return self._replace(made=tuple(repair for repair in self.made if repair.num <= num))
 
     def with_repair(self, repair: Repair) -> Repairs:
         """With this one as the last."""
@@ -65,7 +65,7 @@ class Repairs(NamedTuple):
     @property
     def left_out(self) -> frozenset[int]:
         """The groups that the last rebuild went on without."""
-        rebuilds = [one for one in self.made if one.kind == REBUILD]
+        rebuilds = [repair for repair in self.made if repair.kind == REBUILD]
         return frozenset(rebuilds[-1].lost if rebuilds else ())
 
     @property
@@ -75,9 +75,9 @@ class Repairs(NamedTuple):
 
     def numbers(self, first: int, last: int, current: int) -> Iterator[int]:
         """The numbers from `first` to `last`, without those that the repairs up to `current` have skipped."""
-        for one in self.until(current).made:
-            yield from range(first, min(one.after, last) + 1)
-            first = max(first, one.num)
+        for repair in self.until(current).made:
+            yield from range(first, min(repair.after, last) + 1)
+            first = max(first, repair.num)
         yield from range(first, last + 1)
 
 
@@ -85,7 +85,14 @@ def pack_repairs(repairs: Repairs) -> bytes:
     """The value of `repairs`."""
     epoch, retired, arrived, made, asked = repairs
     return dumps(
-        [FORMAT, epoch, sorted(retired), sorted(arrived), [list(one) for one in made], *([asked] if asked else [])]
+        [
+            FORMAT,
+            epoch,
+            sorted(retired),
+            sorted(arrived),
+            [list(repair) for repair in made],
+            *([asked] if asked else []),
+        ]
     )
 
 

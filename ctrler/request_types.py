@@ -52,13 +52,15 @@ class RecoveryRequest(NamedTuple):
 
     def same(self, other: RecoveryRequest) -> bool:
         """Return whether both requests ask for the same recovery. Their ids and the names of their copies may differ."""
-        ours, theirs = ((one.lost, one.targets, list(dict(one.sources)), one.empty) for one in (self, other))
+        ours, theirs = (
+            (request.lost, request.targets, list(dict(request.sources)), request.empty) for request in (self, other)
+        )
         return ours == theirs
 
     def __str__(self) -> str:
-        names = " and ".join([*(name for _, name in self.sources), *["--empty"] * self.empty])
+        names = " and ".join([*(name for _, name in self.sources), *(["--empty"] if self.empty else [])])
         lost, targets = (" and ".join(map(str, gids)) for gids in (self.lost, self.targets))
-        return f"recovery of group {lost} from {names}" + f" to group {targets}" * bool(targets)
+        return f"recovery of group {lost} from {names}" + (f" to group {targets}" if targets else "")
 
 
 # --- requests that wait in the queue of changes ----------------------------------------------------------------------

@@ -134,8 +134,8 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
     repairs = unpack_repairs(record(REPAIRS))
     addresses = {}
     for gid in sorted(set(current.groups) | (set(following.groups) if following is not None else set())):
-        found = None if gid in repairs.retired else record(addresses_key(gid))
-        addresses[gid] = tuple(unpack_group(found, cluster)[0].values())
+        stored = None if gid in repairs.retired else record(addresses_key(gid))
+        addresses[gid] = tuple(unpack_group(stored, cluster)[0].values())
     return Routing(current, following, addresses, repairs.epoch if current.num else 0)
 
 
@@ -507,24 +507,24 @@ class ControllerService:
     async def _guarded(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
         """The reply of `work`, or the error reply for its exception. `what` is the request, or names the leader's own work.
         Also after a bug that is only dropped: a stored change would otherwise end each controller that takes it up."""
-        found: list[list[Any]] = []
+        replies: list[list[Any]] = []
         bug = ""
         try:
-            found.append(await work())
+            replies.append(await work())
         except* CodecError as problems:
-            found.append(bad_request(leaves(problems)[0]))
+            replies.append(bad_request(leaves(problems)[0]))
         except* Refused as refusals:
-            found.append(error(Code.REFUSED, str(leaves(refusals)[0])))
+            replies.append(error(Code.REFUSED, str(leaves(refusals)[0])))
         except* NoKey:
-            found.append(error(Code.NO_KEY))
+            replies.append(error(Code.NO_KEY))
         except* (KvError, UnexpectedReply) as others:
-            found.append(error(Code.MAYBE, str(leaves(others)[0])))
+            replies.append(error(Code.MAYBE, str(leaves(others)[0])))
         except* Exception as bugs:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
             bug = contain(bugs, what, self._log) if isinstance(what, str) else ""
-            found.insert(0, what.failure(bugs) if isinstance(what, Call) else error(Code.MAYBE, bug))
+            replies.insert(0, what.failure(bugs) if isinstance(what, Call) else error(Code.MAYBE, bug))
         if isinstance(what, str):
             self._bugs = {name: why for name, why in (self._bugs | {what: bug}).items() if why}
-        return found[0]
+        return replies[0]
 
     # --- the work of the leader --------------------------------------------------------------------------------------
 
@@ -573,11 +573,11 @@ class ControllerService:
 
     async def _finish_running(self) -> int:
         """If a change is unfinished, finish it. Returns the number of the current configuration."""
-        told = ""
+        last_logged = ""
         while (reply := decode_reply(await self._with_cleanup(self._init, _FINISH), 1)).code is not Code.OK:
-            if reason_of(reply) != told:
-                told = reason_of(reply)
-                self._on_event({"event": "trouble", "text": f"controller: {told}"})
+            if reason_of(reply) != last_logged:
+                last_logged = reason_of(reply)
+                self._on_event({"event": "trouble", "text": f"controller: {last_logged}"})
             await trio.sleep(CLEAN_S / 4)
         return number_of(reply)
 

@@ -25,7 +25,7 @@ def config_after(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | No
     with state.read() as txn:
         slot, time_ms = read_slot(txn), read_time(txn)
     with closing(Overlay(SlotEngine(state, machine.tables, slot))) as view:
-        for entry in (one for one in entries if one.kind is EntryKind.COMMAND):
+        for entry in (entry for entry in entries if entry.kind is EntryKind.COMMAND):
             time_ms = max(time_ms, entry.time_ms)
             with suppress(CodecError):  # such an entry has no effect
                 for operation in decode_operations(entry.data):

@@ -46,10 +46,12 @@ async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_
 async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float) -> None:
     """A group is about to join a cluster of this level. Raises `Refused` if it cannot have that level, and `Unavailable`
     if none of its peers answers."""
-    found = level_in(await group.call(Method.PEER_INFO, [], deadline_s=deadline_s, attempt_s=attempt_s))
-    if found > level:
-        raise Refused(f"group {group.gid} is at level {found} and the cluster at {level}: run `shardkv upgrade` first")
-    if found < level:
+    group_level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=deadline_s, attempt_s=attempt_s))
+    if group_level > level:
+        raise Refused(
+            f"group {group.gid} is at level {group_level} and the cluster at {level}: run `shardkv upgrade` first"
+        )
+    if group_level < level:
         with suppress(Unavailable):  # it has no leader yet, so its first shard raises it
             await raise_group(group, level, deadline_s, attempt_s)
 
