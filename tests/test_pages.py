@@ -23,7 +23,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
 from tests.reference.pages import api_source
-from tests.support.pages import ROOT, SAVED, Shell, commands, parse
+from tests.support.pages import ROOT, SAVED, Shell, commands, not_printed, parse
 
 PAGES = {page.name: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").rglob("*.md"))}
 BLOCK = re.compile(r"^```(\S*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -56,6 +56,9 @@ OWN_ADDRESSES = (
     "deploying.md",
 )
 """Pages that make a cluster at addresses which they name. It gets ports that are free."""
+
+COMPARED = ("quorum-loss.md", "using-it.md")
+"""Pages on real peers whose sample outputs are compared with what the commands print."""
 
 NOT_RUN = {
     "minutes or hours; tests/tools/chaos runs short campaigns": (
@@ -227,12 +230,13 @@ def run_page(page: str, shell: Shell) -> None:
     lines, codes = zip(*to_run(page), strict=True)
     if page in OWN_ADDRESSES:
         lines = tuple(with_free_ports(lines))
-    typed = zip(lines, codes, strict=True)
+    typed, printed = zip(lines, codes, strict=True), ""
     for block in BLOCK.finditer(PARTS[page]):
         if name := SAVED_AS.search(PARTS[page][: block.start()]):
             (shell.folder / name[1]).write_text(block[2])
         for command, code in islice(typed, len(list(in_block(block[1], block[2])))):
-            shell.run(command if page in OWN_ADDRESSES else on_this_machine(command, shell.folder), code)
+            printed += shell.run(command if page in OWN_ADDRESSES else on_this_machine(command, shell.folder), code)
+    assert page not in COMPARED or not_printed(PARTS[page], printed) == []
 
 
 def with_free_ports(lines: Sequence[str]) -> list[str]:

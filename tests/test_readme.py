@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.measure import demo_picture
-from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, typed
+from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, not_printed, typed
 from tests.tools.installed import copy_without_links
+
+NOTE = ROOT / "docs/examples/note/test_note.py"
 
 
 def saved(name: str) -> str:
@@ -37,13 +39,15 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
     assert made and all(f"\n{line.split()[1]}:" in targets for line in made)  # run by .ci/run and test_setup
     lines = [line for line in lines if line not in made]
     assert any("peer kill" in line for line in lines) and any("inspect" in line for line in lines)
-    assert {"pytest -s test_crash.py", "pytest test_note.py", "python visits.py"} <= set(lines)
+    assert {"pytest -s test_crash.py", "pytest test_orders.py", "python visits.py"} <= set(lines)
     shell = shell_in(tmp_path)
     for name, text in SAVED.findall(page):
         (tmp_path / name).write_text(text)
     try:
+        printed = shell.run("shardkv demo --peers 3")
         for line in lines:
-            shell.run(line, code=int("verdict.html" in line))
+            printed += shell.run(line, code=int("verdict.html" in line or "test_orders" in line))
+        assert not_printed(page, printed) == []
         assert "server-1-2" in (tmp_path / "verdict.html").read_text()
     finally:
         shell.end()
@@ -64,10 +68,25 @@ def test_its_crash_test_fails_if_the_peer_does_not_come_back(tmp_path: Path) -> 
 
 @pytest.mark.process
 @pytest.mark.system
-def test_its_note_gets_lost_without_the_sync(tmp_path: Path) -> None:
-    (tmp_path / "test_note.py").write_text(saved("test_note.py").replace("os.fsync(file.fileno())", "pass"))
-    said = shell_in(tmp_path).run("pytest test_note.py", code=1)
-    assert "1 failed" in said and "assert '' in ['old'," in said and "LOST  write note.new" in said, said
+def test_its_commit_survives_with_the_setting_that_it_names(tmp_path: Path) -> None:
+    (setting,) = re.findall(r"`(PRAGMA .*?)`", (ROOT / "README.md").read_text())
+    test = saved("test_orders.py").replace("return db.", f"db.execute({setting!r})\n        return db.")
+    (tmp_path / "test_orders.py").write_text(test)
+    assert "1 passed" in shell_in(tmp_path).run("pytest test_orders.py")
+
+
+def test_a_sample_output_that_was_not_printed_is_found() -> None:
+    page = "```text\n...\n3 peers  started ...\nall is well\n```"
+    assert not_printed(page, "12 peers started in a second\nall is lost\n") == ["all is well"]
+
+
+def test_its_public_bugs_are_in_the_lists_that_it_links() -> None:
+    page = (ROOT / "README.md").read_text()
+    lists = "".join((ROOT / name).read_text() for name in re.findall(r"\((\S+)#public-bugs", page))
+    bugs = re.findall(r"^\| (\S+) (\d[\d.]+) \|", page, re.MULTILINE)
+    assert len(bugs) == 4
+    for package, version in bugs:
+        assert re.search(rf"^\| \[{package}\b.*\| {re.escape(version)} \|", lists, re.MULTILINE), package
 
 
 def test_the_body_of_its_crash_test_is_short() -> None:
@@ -77,7 +96,7 @@ def test_the_body_of_its_crash_test_is_short() -> None:
 
 @pytest.mark.process
 @pytest.mark.system  # pip installs all that shardkv needs
-def test_it_leads_from_an_empty_folder_to_the_demo_and_its_three_examples(tmp_path: Path) -> None:
+def test_it_leads_from_an_empty_folder_to_the_demo_and_its_examples(tmp_path: Path) -> None:
     if subprocess.run([sys.executable, "-c", "import ensurepip"], capture_output=True).returncode:
         pytest.skip("python3-venv is not installed")
     page = (ROOT / "README.md").read_text()
@@ -90,7 +109,8 @@ def test_it_leads_from_an_empty_folder_to_the_demo_and_its_three_examples(tmp_pa
     shell.run(make)
     for name, text in SAVED.findall(page):
         (folder / name).write_text(text)
-    lines += ["command -v shardkv pytest", "pytest test_crash.py test_note.py", "python visits.py"]
+    (folder / NOTE.name).write_text(NOTE.read_text())
+    lines += ["command -v shardkv pytest", f"pytest test_crash.py {NOTE.name}", "python visits.py"]
     said = "".join(shell.run(f"{activate} && {line}") for line in lines)
     assert said.count(f"{folder}/.venv/bin/") >= 2 and said.count("... Passed --") == 2 and "3 passed" in said
     assert "visit number 1" in said

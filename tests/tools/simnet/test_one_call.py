@@ -61,8 +61,11 @@ def failure_of(action, **options):
     return str(raised.value)
 
 
-def test_the_example_of_the_readme_needs_both_of_its_syncs() -> None:
-    run_example(text := example("README.md", "test_note.py"), "test_note.py")
+NOTE = (ROOT / "docs/examples/note/test_note.py").read_text()
+
+
+def test_the_example_of_a_note_needs_both_of_its_syncs() -> None:
+    run_example(text := NOTE, "test_note.py")
     for sync, lost in zip(re.findall(r"os\.fsync\(.*", text), ("write", "replace"), strict=True):
         with pytest.raises(AssertionError, match=f"LOST  {lost} note.new"):
             run_example(text.replace(sync, "pass"), "test_note.py")
@@ -280,7 +283,7 @@ def test_wrong(size):
 
 @pytest.mark.slow
 def test_it_works_under_hypothesis_and_xdist(tmp_path, temporary) -> None:
-    said = suite(tmp_path, example("README.md", "test_note.py") + WITH_HYPOTHESIS, "-n", "1", others=True)
+    said = suite(tmp_path, NOTE + WITH_HYPOTHESIS, "-n", "1", others=True)
     assert "1 failed, 2 passed" in said and "size=1," in said, said
     assert "test_save: 6 of 6 points of program, all 13 disk states\n" in said
     assert "test_right: 3 sweeps, each of all points and disk states\n" in said
