@@ -1,53 +1,55 @@
-"""The controllers: they keep the configuration, and move shards between groups (MIT 6.5840 lab 5, "shardctrler").
+"""The controllers keep the cluster's configuration, and move shards between groups (MIT 6.5840 lab 5, "shardctrler").
 
-The controllers are the peers of group 0. Their state machine is an ordinary key/value store, which contains the
-configuration. The one that leads the group runs the `Controller`.
+The *configuration* says which group owns each shard. A *change*, such as a join, a leave or a move, leads to the next
+configuration. The controllers are the peers of group 0. Their state machine is an ordinary key/value store, whose entries
+are called *records* here. The peer that leads the group runs the `Controller`.
 
-**The rule**: a change of the configuration begins with a conditional put of the record `next`. This put decides which
-of several changes happens. From then on any controller can finish the change. Leadership only decides who does the
-work, so nothing breaks if two controllers work at the same time.
+**The rule**: a change begins with a conditional put of the record `next`, which is called *posting* the change. If several
+changes compete, this put decides which of them happens. From then on any controller can finish the change. Leadership only
+decides who does the work, so nothing breaks if two controllers work at the same time.
 
-The usual change (a join, a leave or a move), in the order of its calls:
+A usual change passes through these modules, in this order:
 
-    api             the requests, and `ControllerClient`
-    request_types   a named tuple for each request
+    api             defines the requests on the network, and `ControllerClient`
+    request_types   has a named tuple for each request
     service         answers the requests, and runs the process of a controller
-    change_queue    the changes that wait for their turn, without I/O
-    controller      the five steps: post, move, record, put in force, clean up. Begin to read here
+    change_queue    holds the changes that wait for their turn, without I/O
+    controller      does the five steps: post, move, record, put in force, clean up. Begin to read here
     attempt         moves all shards of a change: a usual, a first or a cancelled one, or a repair
-    moves           one shard: it is copied, created empty, or taken back
-    copier          does the actions of a copy
-    copy_progress   the rules of a shard's copy, without I/O, with the table of its transitions
-    move_calls      each call to a group, with its retries and its reply
-    cleanup         deletes the shards at their old groups
+    moves           handles one shard, which is copied, created empty, or returned to its old group
+    copier          does the actions of a shard's copy
+    copy_progress   has the rules of a shard's copy, without I/O, and the table of its transitions
+    move_calls      makes each call to a group, retries it, and decodes the reply
+    cleanup         deletes the moved shards at their old groups
 
-What these use:
+They use these modules:
 
-    config_store    the format of each record, and the stores
-    records         reads, conditional writes, and the outcomes of requests
-    running_change  the record `next` while its shards move
-    move_types      a move, its reported step, and the errors that end an attempt
-    shard_sizes     how large each shard is
-    freeze_limit    how many bytes are frozen at a time
-    groups          the clients of groups
-    directory       the addresses of groups
-    identities      which group bears a number
-    refusals        the words of refusals on which callers act
-    fan_out         the same work for several groups or shards
+    config_store    defines the format of each record, and the stores that can keep the records
+    records         reads the records, writes them conditionally, and stores the outcomes of requests
+    running_change  reads and updates the record `next` while the shards move
+    move_types      defines a move, the step that the status shows, and the errors that end an attempt
+    shard_sizes     finds out how large each shard is
+    freeze_limit    limits how many bytes of shards are frozen at a time
+    groups          defines the clients through which the controllers call groups
+    directory       stores the addresses and identities of groups
+    identities      tells apart two groups that have the same number
+    refusals        writes and recognizes the refusals on which callers act
+    fan_out         does the same work for several groups or shards concurrently
 
-Other work:
+The remaining modules do other work:
 
-    first_change    no first configuration for a cluster that has had one
-    start_config    the configuration that a start recovers, for the journal
-    upgrade         raises the cluster's level
-    tokens          the tokens of programs
-    rebuild         new controllers get their configuration from the groups
-    recovery        the shards of lost groups come back in other groups
-    repairs         what the controllers remember of those two
+    first_change    refuses a first configuration if the cluster has had one before
+    start_config    works out which configuration a starting peer has recovered, for its journal
+    upgrade         raises the cluster's feature level
+    tokens          stores the access tokens of programs
+    rebuild         reconstructs the configuration from the groups, after the controllers' data is lost
+    recovery        brings the shards of lost groups back in other groups
+    repairs         defines what the controllers remember of rebuilds and recoveries
 
 A *repair* is a change that does not follow from the configuration before it: a rebuild or a recovery. A *retired* group is
-given up for ever: the controllers never call it again, and its number is not used again. A group is *left out* if the last
-rebuild went on without it. It may still come back for another rebuild, until a recovery retires it. Both are *lost*.
+given up forever: the controllers never call it again, and its number is not used again. A group is *left out* if the last
+rebuild went on without it. It may still come back for another rebuild, until a recovery retires it. Retired and left out
+groups are both called *lost*.
 
-This package stands on `shardkv`, whose clients it uses, and on the packages below.
+This package imports `shardkv`, whose clients it uses, and the packages below that.
 """

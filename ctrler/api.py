@@ -1,6 +1,7 @@
-"""The calls of the controllers, and the client for them.
+"""This module defines the requests that the controllers answer, and the client that sends them.
 
-The methods have the numbers 32 to 63. The controller that leads answers them.
+The methods have the numbers 32 to 63, and the controller that leads answers them. The table shows what is sent over the
+network; `shardkv.ctrler.request_types` explains each argument. `num` is the number of a configuration, and `gid` of a group.
 
     method   arguments                                 fields of the OK reply
     QUERY    [num | null]                              see `shardkv.client.router`
@@ -104,14 +105,14 @@ from shardkv.replies import Reply, decode_reply, level_in, number_of, reason_of
 from shardkv.shell import command
 
 REQUEST_BYTES = 16
-"""The length of a request id."""
+"""The client makes request ids of this many random bytes. By its id, the controllers recognize a repeated request."""
 
 
 # --- the calls -------------------------------------------------------------------------------------------------------
 
 
 class Control(IntEnum):
-    """The numbers of the methods."""
+    """Each method of the controllers has a number, by which a request names it on the network."""
 
     QUERY = QUERY_METHOD
     INIT = 33
@@ -139,34 +140,35 @@ class Control(IntEnum):
 
 
 class RequestState(StrEnum):
-    """What became of a request for a change."""
+    """The state tells a client what became of its request for a change of the configuration."""
 
     WAITS = "waits"
-    """It has not begun."""
+    """The change waits in the leader's queue, and has not begun."""
     RUNS = "runs"
-    """The change is running. Its number is `num`."""
+    """The change has begun and has a configuration number, but it has not ended yet."""
     DONE = "done"
-    """Configuration `num` is the result."""
+    """The change has ended as requested, and its configuration came into force."""
     CANCELLED = "cancelled"
-    """It was cancelled or refused. `why` says why."""
+    """The change was cancelled or refused. The reply to the client also gives the reason."""
     UNKNOWN = "unknown"
-    """There is no change for this request. It was dropped, or it may still be on its way."""
+    """The controllers know no change for this request. Either they dropped it, or it has not reached them yet."""
 
 
 def checked_request(value: Any) -> bytes:
-    """`value` as a request id. Raises `CodecError`, like all checks here."""
+    """Return `value` if it is a valid request id, which is at most 64 bytes. Raises `CodecError` otherwise."""
     if type(value) is not bytes or len(value) > 64:
         raise CodecError(f"not a request id: {shown(value)}")
     return value
 
 
 def checked_gid(value: Any) -> int:
-    """`value` as the number of a shard group."""
+    """Return `value` if it is a valid number of a shard group, from 1 to `MAX_GID`. Raises `CodecError` otherwise."""
     return checked_int(value, 1, MAX_GID, "a group")
 
 
 def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
-    """`value` as {gid: addresses}."""
+    """Convert the groups of a join from their wire format, `[[gid, [address, ...]], ...]`, to {gid: addresses}. Raises
+    `CodecError` if the list is malformed or empty, or if a group has no address or too many."""
     groups: dict[int, tuple[str, ...]] = {}
     for item in array(value):
         gid, addresses = array(item, 2)
@@ -180,7 +182,7 @@ def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
 
 
 def checked_gids(value: Any) -> list[int]:
-    """`value` as a list of at least one group."""
+    """Return `value` as a list of group numbers. Raises `CodecError` if the list is empty or has an invalid number."""
     gids = [checked_gid(gid) for gid in array(value)]
     if not gids:
         raise CodecError("no group is named")
@@ -188,7 +190,8 @@ def checked_gids(value: Any) -> list[int]:
 
 
 def checked_names(value: Any) -> dict[str, str]:
-    """`value` as {peer name: address}."""
+    """Return `value` if it is a dictionary {peer name: address} for one group. Raises `CodecError` if it has another type,
+    more entries than a group can have peers, or a text that is too long."""
     if type(value) is not dict or len(value) > MAX_SERVERS:
         raise CodecError(f"not the addresses of a group: {shown(value)}")
     for item in (*value.keys(), *value.values()):
@@ -198,38 +201,52 @@ def checked_names(value: Any) -> dict[str, str]:
 
 
 TEXT_MAX = 2000
-"""The most characters of what the history says about a repair."""
+"""The description of a recovery in the history of configurations is cut to this many characters."""
 
 
 class Repair(NamedTuple):
-    """A change of the `kind` "rebuild", "recovery" or "restore". It leads from configuration `after` to `num`, without the
-    groups that are `lost`. `text` says what was done, for people."""
+    """A repair is a change of the configuration after a disaster. Unlike a join, a leave or a move, it does not take shards
+    from their old groups. This tuple is its entry in the controllers' history."""
 
     kind: str
+    """This says what kind of repair it was: "rebuild", "recovery" or "restore"."""
     after: int
+    """This is the number of the configuration that was in force before the repair."""
     num: int
+    """This is the number of the configuration that the repair made. It may be much higher than the previous number."""
     lost: tuple[int, ...]
+    """These are the numbers of the lost groups, without which the repair went on."""
     text: str
+    """This text tells people who read the history what the repair did."""
 
 
 class RecordedRecovery(NamedTuple):
-    """A stored request that was not cancelled. `num` is that of its change, or 0 if none was posted."""
+    """This describes a recovery that an operator asked for and that was not cancelled, as `shardkv ctrl status` shows
+    it."""
 
     asked: RecoveryRequest
+    """This is what the operator gave to `shardkv recover`, such as the lost groups and the copies to recover from."""
     num: int
+    """This is the number of the configuration that the recovery makes, or 0 if its change has not begun."""
     done: bool
+    """This is true once none of the lost groups is in the configuration any more, so the recovery has ended."""
 
 
 class Overview(NamedTuple):
-    """What the controllers know beside the configuration. `due` is what must come instead of a first change
-    (`shardkv.ctrler.first_change`), and `source` names the backup if that is a restore. `peers` are those of the members, as
-    last reported; without a configuration, those that have had shards and have called. The listed members should have
-    an identity, and have none yet (`shardkv.ctrler.identities`)."""
+    """The overview tells tools what the controllers know besides the configuration: the groups' addresses, and unfinished
+    work."""
 
     pending_work: str
+    """This is "rebuild" or "restore" if the controllers have no configuration and must get it in that way, rather than from
+    a first join. Otherwise it is empty."""
     source: str
+    """This names the backup if a restore is unfinished. Otherwise it is empty."""
     peers: Addresses
+    """These are the last reported addresses of the groups in the configuration. Controllers without a configuration list
+    the groups that have called them and have said that they once held shards."""
     groups_without_identity: tuple[int, ...]
+    """These groups of the configuration still lack their identity, the random number that tells a group from another one
+    with the same group number (`shardkv.ctrler.identities`)."""
 
 
 def _checked_text(value: Any) -> str:
@@ -239,7 +256,8 @@ def _checked_text(value: Any) -> str:
 
 
 def checked_repair(value: Any) -> Repair:
-    """`value` as a `Repair`."""
+    """Convert the array `[kind, after, num, [gid, ...], text]` from a reply or a stored record to a `Repair`. Raises
+    `CodecError` if it is malformed."""
     kind, after, num, lost, text = array(value, 5)
     numbers = (checked_int(field, 0, MAX_NUM, "a number") for field in (after, num))
     return Repair(
@@ -248,7 +266,8 @@ def checked_repair(value: Any) -> Repair:
 
 
 def checked_recovery_request(value: Any) -> RecoveryRequest:
-    """`value` as a `RecoveryRequest`."""
+    """Convert an array from a message or a stored record to a `RecoveryRequest`. Raises `CodecError` if it is malformed, or
+    if its request id is empty."""
     request, lost, targets, sources, empty = array(value, 5)
     if not checked_request(request) or type(empty) is not bool:
         raise CodecError(f"not the request of a recovery: {shown(value)}")
@@ -264,13 +283,15 @@ def _retire_fields(args: list[Any]) -> list[Any]:
 
 
 def checked_peers(value: Any) -> dict[int, dict[str, str]]:
-    """`value` as `Addresses`. It may be empty."""
+    """Convert `[[gid, {peer name: address}], ...]` from a message to {gid: {peer name: address}}. The list may be empty.
+    Raises `CodecError` if it is malformed."""
     pairs = (array(pair, 2) for pair in array(value))
     return {checked_gid(gid): checked_names(names) for gid, names in pairs}
 
 
 def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
-    """`value` as pairs of a shard and the number of a change."""
+    """Convert `[[shard, num], ...]` to a set of pairs. Each pair names one move of a shard: the shard, and the number of
+    the configuration that moved it. Raises `CodecError` if the list is malformed."""
     pairs = (array(pair, 2) for pair in array(value))
     return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
 
@@ -285,8 +306,12 @@ def _recover_fields(args: list[Any]) -> list[Any]:
 
 
 def _standing_fields(args: list[Any]) -> list[Any]:
-    """The reply is never BAD_REQUEST, by which peers know the controllers of earlier releases. The names of a
-    controller are dropped."""
+    """Check the arguments of STANDING, and return the fields of `GetStanding`: a group number, and addresses or None. The
+    addresses are dropped if the caller is a controller (group 0).
+
+    Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which peers
+    conclude that the controllers run an earlier release.
+    """
     try:
         gid, names = array(args, 2)
         return [gid, checked_names(names) if checked_int(gid, 0, MAX_GID, "a group") and names is not None else None]
@@ -344,33 +369,41 @@ METHODS: Methods = {
     Control.REBUILD: _row(Role.ADMIN, RebuildConfig, each(checked_request, checked_peers, list_of(checked_gid))),
     Control.RECOVER: _row(Role.ADMIN, Recover, _recover_fields),
 }
-"""The calls that a peer of group 0 answers (`shardkv.methods`)."""
+"""This table has a row for each method that a controller peer answers. The row says which role a caller needs, how the call
+is served, and how its arguments are checked (`shardkv.methods`)."""
 
 
 # --- the client ------------------------------------------------------------------------------------------------------
 
 DEADLINE_S = 10.0
+"""By default, the client gives up on a call that is not a change of the configuration after this many seconds."""
 CHANGE_DEADLINE_S = 60.0
+"""By default, the client waits this many seconds for a change of the configuration to end."""
 CHANGE_ATTEMPT_S = 5.0
-"""How long one controller may take over a change before another one is asked."""
+"""The client waits this many seconds for one controller's reply to a change, before it asks another controller."""
 CHANGE_RESEND_S = 0.1
-"""How often a change is sent again, in case the request or the reply was lost. The controllers recognize it by its
-request id."""
+"""After this many seconds without a reply, the client sends a change again, in case the request or the reply was lost. The
+controllers recognize the repeat by its request id."""
 HISTORY_PAGE = 50
-"""How many configurations are asked for at a time. So many fit into a reply, also with the most shards."""
+"""The client asks for this many past configurations per call. They fit into one reply even if the cluster has the largest
+possible number of shards."""
 
 
 class PastConfig(NamedTuple):
-    """An old configuration: the request that made it, when its change began, and when it came into force, in unix ms."""
+    """This is one entry in the history of configurations: a configuration, and the change that made it."""
 
     config: ShardConfig
+    """This is the configuration, which says which group owns each shard."""
     request: bytes
+    """This is the request id of the change that made the configuration. It may be empty."""
     begun_ms: int
+    """The change began at this time, in milliseconds since 1970."""
     in_force_ms: int
+    """The configuration came into force at this time, in milliseconds since 1970."""
 
 
 def _history_of(reply: Reply) -> list[PastConfig]:
-    """The OK reply to HISTORY. Raises `CodecError`, like the other decoders."""
+    """Decode a successful reply to HISTORY into its past configurations. Raises `CodecError` if the reply is malformed."""
     history = []
     for row in array(reply.fields[0]):
         num, text, request, begun_ms, in_force_ms = array(row, 5)
@@ -385,7 +418,8 @@ def _history_of(reply: Reply) -> list[PastConfig]:
 
 
 def _request_state_of(reply: Reply) -> tuple[RequestState, int, str]:
-    """The OK reply to REQUEST."""
+    """Decode a successful reply to REQUEST into the request's state, the number of its configuration, and the reason if it
+    was cancelled. Raises `CodecError` if the reply is malformed."""
     state, num, why = reply.fields
     if state not in tuple(RequestState) or type(num) is not int or type(why) is not str:
         raise CodecError(f"not the state of a request: {shown(list(reply.fields))}")
@@ -396,7 +430,8 @@ _STATUS_TYPES = {"current": int, "next": int, "cleaned": int, "left": dict, "ste
 
 
 def _status_of(reply: Reply) -> dict[str, Any]:
-    """The OK reply to STATUS. It stays a dictionary, with the keys that a later release may add."""
+    """Check a successful reply to STATUS, and return its dictionary. Unknown keys are kept, because a later release may add
+    some. Raises `CodecError` if a required key is missing or has the wrong type."""
     (status,) = reply.fields
     if type(status) is not dict or any(type(status.get(key)) is not kind for key, kind in _STATUS_TYPES.items()):
         raise CodecError(f"not the status of the controllers: {shown(status)}")
@@ -404,13 +439,16 @@ def _status_of(reply: Reply) -> dict[str, Any]:
 
 
 def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
-    """Those in a result of `ControllerClient.status`."""
+    """Return the recoveries that are listed in a result of `ControllerClient.status`. The list is empty if the controllers
+    run a release that does not report them."""
     rows = (array(row, 3) for row in array(status.get("recoveries", [])))
     return [RecordedRecovery(checked_recovery_request(asked), num, done) for asked, num, done in rows]
 
 
 def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
-    """What a cancel without a request means: the running change, or else the one unfinished recovery."""
+    """Decide from the controllers' status which change an operator means by a cancel that names none. Returns the number of
+    the running change, or else the request id of the only unfinished recovery. Raises `Refused` if nothing runs, or if
+    several recoveries are unfinished."""
     if status["next"] != status["current"]:
         return int(status["next"])
     unfinished = [recovery.asked.id for recovery in recoveries_in(status) if not recovery.done]
@@ -421,11 +459,11 @@ def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
 
 
 class ControllerClient:
-    """Calls the controllers, whichever of them leads.
+    """This client reads and changes the cluster's configuration. It finds the controller that leads, and retries its calls.
 
-    Every call has a deadline in seconds; None means forever. At the deadline it raises `Unavailable`. A change
-    raises `Maybe` instead: it may still be carried out. Send it again with the same `request`, or use `request_state`
-    or `cancel`, which may raise `Maybe`, too.
+    Every call has a deadline in seconds; None means forever. At the deadline, a call raises `Unavailable`. A change, such
+    as a join, raises `Maybe` instead, because it may still be carried out. In that case send it again with the same
+    `request` id, ask about it with `request_state`, or `cancel` it. A cancel can raise `Maybe`, too.
     """
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:
@@ -435,11 +473,12 @@ class ControllerClient:
 
     @property
     def requests_sent(self) -> int:
-        """How many requests this client has sent."""
+        """Return how many requests this client has sent over the network, including retries."""
         return self._group.rpc.requests_sent
 
     def request_id(self) -> bytes:
-        """A new request id."""
+        """Return a new random request id. Pass it as `request` to a change such as `join`, so that you can repeat that
+        change safely."""
         return self._rng.randbytes(REQUEST_BYTES)
 
     async def _call(
@@ -451,6 +490,8 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> Reply:
+        """Send a request to the controllers, and return the successful reply, decoded with this number of `fields`. Raises
+        `NoKey` if the reply says that a configuration does not exist, and `Refused` for any other error reply."""
         reply = decode_reply(await self._ask(method, args, deadline_s, attempt_s, late_s), fields)
         if reply.code is Code.NO_KEY:
             raise NoKey("there is no such configuration")
@@ -466,23 +507,28 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> list[Any]:
-        """The reply of the newest controllers, whatever its code."""
+        """Send a request to the controllers, and return their undecoded reply, even if it is an error. If the addresses
+        lead to both old and rebuilt controllers, the newest ones are asked. `attempt_s` limits the wait for one controller,
+        and after `late_s` without a reply the request is sent again."""
         effect = METHODS[method].way is Way.CHANGE or method is Control.CANCEL
         began = trio.current_time()
         await self._group.choose(deadline_s)
         if deadline_s is not None:
-            deadline_s = max(0.0, deadline_s - int(10 * (trio.current_time() - began)) / 10)  # tenths, for the error
+            deadline_s = max(
+                0.0, deadline_s - int(10 * (trio.current_time() - began)) / 10
+            )  # error messages show tenths
         return await self._group.call(
             method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
         )
 
     async def routing(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> Routing:
-        """The current configuration (or number `num`), the next one while a change runs, and the addresses of the
-        groups."""
+        """Return what a client needs to find a shard: the current configuration, the next one while a change runs, and the
+        addresses of the groups. With `num`, return the configuration of that number instead, or raise `NoKey`."""
         return routing_of(await self._call(Control.QUERY, [num], QUERY_FIELDS, deadline_s))
 
     async def query(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> ShardConfig:
-        """The current configuration, or number `num`. Raises `NoKey` if there is none with this number."""
+        """Return the current configuration, or the one with the number `num`. Raises `NoKey` if there is none with this
+        number."""
         return (await self.routing(num, deadline_s=deadline_s)).current
 
     async def init(
@@ -492,8 +538,9 @@ class ControllerClient:
         request: bytes | None = None,
         deadline_s: float | None = CHANGE_DEADLINE_S,
     ) -> int:
-        """Make the first configuration, in which these groups own all shards. `groups` is {gid: addresses}. Returns
-        the number of the current configuration."""
+        """Make the cluster's first configuration, in which these groups own all shards. `groups` maps each group number to
+        the addresses of its peers. If a configuration exists already, nothing changes. Returns the number of the current
+        configuration."""
         return await self._change(Control.INIT, [_listed(groups)], request, deadline_s)
 
     async def join(
@@ -503,19 +550,23 @@ class ControllerClient:
         request: bytes | None = None,
         deadline_s: float | None = CHANGE_DEADLINE_S,
     ) -> int:
-        """Add groups. `groups` is {gid: addresses}. Returns the number of the new configuration. Raises `Refused`."""
+        """Add groups to the cluster, and wait until they have received their share of the shards. `groups` maps each group
+        number to the addresses of its peers. Returns the number of the new configuration. Raises `Refused`, for example if
+        a group is a member already."""
         return await self._change(Control.JOIN, [_listed(groups)], request, deadline_s)
 
     async def leave(
         self, gids: Sequence[int], *, request: bytes | None = None, deadline_s: float | None = CHANGE_DEADLINE_S
     ) -> int:
-        """Remove groups. Returns the number of the new configuration. Raises `Refused`."""
+        """Remove the groups with these numbers, and wait until the other groups have received their shards. Returns the
+        number of the new configuration. Raises `Refused`, for example if a group is not a member."""
         return await self._change(Control.LEAVE, [list(gids)], request, deadline_s)
 
     async def move(
         self, shard: int, gid: int, *, request: bytes | None = None, deadline_s: float | None = CHANGE_DEADLINE_S
     ) -> int:
-        """Give one shard to a group. Returns the number of the new configuration. Raises `Refused`."""
+        """Give one shard to the group `gid`, and wait until it has moved. Returns the number of the new configuration.
+        Raises `Refused`, for example if the group is not a member."""
         return await self._change(Control.MOVE, [shard, gid], request, deadline_s)
 
     async def _change(self, method: Control, args: list[Any], request: bytes | None, deadline_s: float | None) -> int:
@@ -532,9 +583,13 @@ class ControllerClient:
     async def cancel(
         self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = DEADLINE_S
     ) -> int:
-        """Cancel the running change, or the one of `request`, whether it runs or waits. Returns its number, 0 if it
-        had not begun. It has ended when `status` says that no change runs. A change that has ended already stays as it
-        is. An unfinished recovery counts as a change. Raises `Refused` if there is no such change."""
+        """Cancel the change with the id `request`, whether it runs or waits. Without `request`, cancel the running change,
+        or else the only unfinished recovery. A change that has ended already stays as it is.
+
+        Returns the change's number, or 0 if it had not begun. The call does not wait for shards to return: the change has
+        ended when `status` says that no change runs. With `accept_loss`, a shard returns to its old group even if its new
+        group is unreachable and may have accepted writes. Raises `Refused` if there is no such change.
+        """
         wanted: bytes | int | None = request
         if wanted is None:  # name the change, or a repeat of this call could cancel the next one
             wanted = _change_to_cancel(await self.status(deadline_s=deadline_s))
@@ -543,23 +598,28 @@ class ControllerClient:
     async def request_state(
         self, request: bytes, *, deadline_s: float | None = DEADLINE_S
     ) -> tuple[RequestState, int, str]:
-        """What became of a request: its state, the number of its configuration, and why it was cancelled."""
+        """Ask what became of the change with the id `request`. Returns its state, the number of its configuration (0 if it
+        has none), and the reason if it was cancelled."""
         return _request_state_of(await self._call(Control.REQUEST, [request], 3, deadline_s))
 
     async def forget(self, gid: int, *, deadline_s: float | None = DEADLINE_S) -> None:
-        """A group is gone forever. Stop trying to delete old shards there."""
+        """Tell the controllers that a group which has left is gone forever, so that they stop trying to delete its old
+        shards. Raises `Refused` if the group is still a member."""
         await self._call(Control.FORGET, [gid], 0, deadline_s)
 
     async def tokens(self, *, deadline_s: float | None = DEADLINE_S) -> tuple[Grant, ...]:
-        """The cluster's tokens for programs."""
+        """List the access tokens that the cluster accepts from programs. Each entry has a name, a role and a hash of the
+        token, but not the token itself."""
         return grants_of(await self._call(Control.TOKENS, [], 1, deadline_s))
 
     async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = DEADLINE_S) -> None:
-        """Let the cluster accept a token. Only its verifier is sent. Raises `Refused` if the name is taken."""
+        """Make the cluster accept an access token, under this name and with this role. Only the token's verifier (its hash)
+        is sent. Raises `Refused` if another token has the name."""
         await self._call(Control.GRANT, [name, token.verifier, int(role)], 0, deadline_s)
 
     async def withdraw(self, name: str, *, deadline_s: float | None = DEADLINE_S) -> None:
-        """Let the cluster refuse a token from now on. Raises `Refused` if there is none with this name."""
+        """Make the cluster refuse the access token with this name from now on. Raises `Refused` if there is no such
+        token."""
 
         async def exists() -> bool:
             return any(grant.name == name for grant in await self.tokens(deadline_s=deadline_s))
@@ -572,13 +632,15 @@ class ControllerClient:
                 raise
 
     async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
-        """What the running change waits for. The keys are those of STATUS."""
+        """Ask how far the running change and the cleanup of old shards are, and which changes wait. The docstring of this
+        module lists the keys of the result, under STATUS."""
         return _status_of(await self._call(Control.STATUS, [], 1, deadline_s))
 
     async def history(
         self, first: int = 1, last: int | None = None, *, deadline_s: float | None = DEADLINE_S
     ) -> list[PastConfig]:
-        """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
+        """Return the past configurations with the numbers `first` to `last`, the oldest first. If `last` is None, the list
+        ends with the current configuration."""
         end = (await self.status(deadline_s=deadline_s))["current"] if last is None else last
         history: list[PastConfig] = []
         for start in range(first, end + 1, HISTORY_PAGE):
@@ -587,29 +649,33 @@ class ControllerClient:
         return history
 
     async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = DEADLINE_S) -> None:
-        """Report the addresses of a group's peers, {name: address}."""
+        """Tell the controllers where peers of the group `gid` listen. `names` maps each peer's name to its address."""
         await self._call(Control.REPORT, [gid, dict(names)], 0, deadline_s)
 
 
 async def upgrade(client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S) -> None:
-    """Raise the cluster's level (`shardkv.ctrler.upgrade`). The caller must have seen that all peers offer it. Raises
-    `Refused`, `Maybe` and `Unavailable`; it may be repeated after each."""
+    """Raise the feature level of the controllers and of all groups to `level` (`shardkv.ctrler.upgrade`). The caller must
+    have checked that the programs of all peers support this level. Raises `Refused`, `Maybe` or `Unavailable`, and may be
+    called again after each."""
     await client._call(Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
 
 
 async def rebuild(
     client: ControllerClient, groups: Addresses, lost: Sequence[int], deadline_s: float | None = CHANGE_DEADLINE_S
 ) -> int:
-    """Let empty controllers make their configuration from these groups, and from others that they learn of. Returns its
-    number. Raises `Refused`, `Maybe` and `Unavailable`; it may be repeated after each."""
+    """Ask controllers that have lost their data to reconstruct the configuration from the shards that the groups hold. They
+    ask these `groups` and any others that they learn of, but do not wait for the `lost` ones. Returns the number of the new
+    configuration. Raises `Refused`, `Maybe` or `Unavailable`, and may be called again after each."""
     args = [client.request_id(), _peers(groups), sorted(lost)]
     return number_of(await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
 
 
 async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> tuple[list[Repair], set[int]]:
-    """The rebuilds and recoveries that were posted, the oldest first, and the groups that are retired."""
+    """Ask the controllers what was done after disasters. Returns the rebuilds and recoveries that have begun, the oldest
+    first, and the numbers of the retired groups, which are given up forever. Both are empty if the controllers run an
+    earlier release."""
     reply = decode_reply(await client._ask(Control.REPAIRS, [], deadline_s), 2)
-    if reply.code is Code.BAD_REQUEST:  # controllers of an earlier release have none
+    if reply.code is Code.BAD_REQUEST:  # controllers of an earlier release lack this method
         return [], set()
     if reply.code is not Code.OK:
         raise Refused(reason_of(reply))
@@ -617,7 +683,8 @@ async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_
 
 
 async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> Overview:
-    """It is empty if the controllers are of an earlier release. Raises `Unavailable` and `Refused`."""
+    """Ask the controllers for the groups' addresses and for unfinished work, such as a pending restore. The result is empty
+    if they run an earlier release that lacks this call. Raises `Unavailable` or `Refused`."""
     reply = decode_reply(await client._ask(Control.OVERVIEW, [], deadline_s), 4)
     if reply.code is Code.BAD_REQUEST:
         return Overview("", "", {}, ())
@@ -634,14 +701,22 @@ async def retire(
     arrived: Sequence[tuple[int, int]],
     asked: RecoveryRequest | None = None,
 ) -> None:
-    """Give up groups forever (`shardkv.ctrler.recovery`). Raises `Refused` and `Unavailable`, and may be repeated."""
+    """Tell the controllers to give up the groups `gids` forever, as the first step of a recovery
+    (`shardkv.ctrler.recovery`).
+
+    `arrived` lists the moves into these groups that are known to have finished, as pairs of a shard and the number of its
+    change. `asked` is the operator's request, which the controllers store in order to refuse conflicting recoveries. Raises
+    `Refused` or `Unavailable`, and may be called again.
+    """
     await client._call(
         Control.RETIRE, [list(gids), [list(move) for move in arrived], *([asked] if asked else [])], 0, DEADLINE_S
     )
 
 
 async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes) -> int:
-    """Ask for a recovery, and wait until it has ended. Returns the number of its configuration. Raises `Refused`."""
+    """Ask the controllers to give the shards of retired groups to other groups, as `order` says. `request` is the request
+    id. The call has no deadline: it waits until the recovery has ended, so another task must copy the shards meanwhile.
+    Returns the number of the new configuration. Raises `Refused`."""
     held = [list(item) for item in sorted(order.held.items())]
     args = [request, list(order.lost), _peers(order.new_groups), order.highest, held, order.text]
     return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
@@ -650,17 +725,20 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
 async def pass_on(
     client: ControllerClient, gid: int, command: bytes, deadline_s: float | None, attempt_s: float
 ) -> list[Any]:
-    """A group's reply to a command of a recovery. Raises `Unavailable`."""
+    """Send an encoded command of a recovery to the group `gid` through the controllers, and return the undecoded reply. The
+    detour is needed because only peers may install shards. Raises `Unavailable` at the deadline."""
     return await client._group.call(Control.PASS_ON, [gid, command], deadline_s=deadline_s, attempt_s=attempt_s)
 
 
 async def cluster_level(client: ControllerClient) -> int:
-    """The cluster's level. Raises `Unavailable`."""
+    """Ask the controllers for the cluster's feature level: the version of the rules by which peers apply their logs. Raises
+    `Unavailable` if no controller answers."""
     return level_in(await client._ask(Method.PEER_INFO, [], DEADLINE_S))
 
 
 async def cluster_id(client: ControllerClient) -> bytes:
-    """The cluster's id. Raises `Unavailable` and `CodecError`."""
+    """Ask a controller for the id that tells this cluster from all others. Raises `Unavailable` if no controller answers,
+    and `CodecError` if the reply has no valid id."""
     match await client._group.call(Method.PEER_INFO, [], deadline_s=DEADLINE_S):
         case [Code.OK, {"cluster": str(text)}]:
             with suppress(ValueError):

@@ -1,7 +1,8 @@
-"""One attempt to move all shards of a posted change. `Attempt` has a method for each kind of change, the usual one first.
+"""This module makes one attempt to move all shards of a change of the configuration. `Attempt` has a method for each kind
+of change, beginning with the usual one.
 
-An attempt stores no result. If the change is cancelled or a group gets new addresses, it raises `ChangeOutdated`, and
-the controller makes a new one from what the store says then.
+An attempt stores no result. If the change is cancelled or a group gets new addresses, the attempt raises `ChangeOutdated`.
+The controller then reads the store again, and makes a new attempt.
 """
 
 from __future__ import annotations
@@ -28,39 +29,53 @@ from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused, Unavailable
 
 MOVES_AT_ONCE = 16
-"""How many shards move at the same time."""
+"""A change of the configuration moves at most this many shards between groups at the same time."""
 SERVED_POLL_S = 0.2
-"""How often a recovery's targets are asked whether they serve their shards."""
+"""During a recovery, the controller asks the new groups this often, in seconds, whether they serve the recovered shards
+yet."""
 
 
 class ChangeProgress:
-    """What the attempts of one controller show to operators; see `shardkv.ctrler.controller.Status`. `warn` gets lines for
-    the log."""
+    """This collects the progress of a controller's shard moves, from which `shardkv ctrl status` is made. It exists only in
+    memory. `warn` gets lines for the peer's log."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self.steps: dict[int, MoveStep] = {}
+        """This maps each moving shard to the step of its move that it waits for."""
         self.trouble = ""
+        """This describes the unexpected reply of a group that ended the last attempt at a change. It is empty if there was
+        none."""
         self.fallbacks = 0
+        """This counts how often a large shard had to be frozen for its copy, instead of being copied while clients could
+        use it."""
         self.copies: dict[int, Mapping[int, CopyProgress]] = {}
-        """Those of the last change, by its number."""
+        """This has the progress of each shard's copy, as {number of the change: {shard: progress}}. Only the latest change
+        is kept."""
 
     def note_step(self, step: MoveStep | None, shard: int) -> None:
-        """See `ReportStep`."""
+        """Remember which step of its move `shard` waits for, so that the status can show it. None means that it waits for
+        no group."""
         if step is None:
             self.steps.pop(shard, None)
         else:
             self.steps[shard] = step
 
     def fell_back(self, num: int, shard: int, why: str) -> None:
-        """Change `num` copies a large shard while it is frozen."""
+        """Count and log that change `num` has to freeze a large shard for the rest of its copy, for the reason `why`.
+        Clients of the shard then wait longer than usual."""
         self.fallbacks += 1
         self._warn(f"change {num}: shard {shard} is frozen for the rest of its copy, because {why}")
 
 
 class Attempt:
-    """Call the method of the change's kind, which returns the shards that stay at their sources. Record the result, and then
-    call `give_back`. All methods raise `MOVE_ERRORS`. `Controller` describes `now`, `page_bytes` and `level`."""
+    """This is one attempt to move all shards of a change from their old groups (sources) to their new ones (targets).
+
+    First call the method that fits the change: `usual`, `first`, `repair` or `cancelled`. It returns the shards that stay
+    at their sources. Then store the result in the history, and call `give_back`. All methods may raise `MOVE_ERRORS`. `now`
+    is a clock in seconds, `page_bytes` says about how much is copied in one call, and `level` is the cluster's feature
+    level.
+    """
 
     def __init__(
         self,
@@ -88,24 +103,36 @@ class Attempt:
     # --- the usual change --------------------------------------------------------------------------------------------
 
     async def usual(self) -> set[int]:
-        """Move each shard. If one that nobody gets still has keys, all that nobody gets stay."""
+        """Move the shards of an ordinary join, leave or move. Returns the shards that stay at their old groups, usually
+        none.
+
+        Shards stay only when the last group leaves: if any shard that would have no owner still holds keys, all such shards
+        stay.
+        """
         if len(self._moves) > MOVES_AT_ONCE:
             await self._prepare_many()
         stay = await self._for_each(self._moves, self._mover.move)
         return {move.shard for move in self._moves if move.target is None} if stay else set()
 
     async def _prepare_many(self) -> None:
+        """Prepare a change with more shards than can move at once. Shards that are already frozen get the first turns. If
+        all shards are created empty, arrange that one write of the stored change covers them all."""
         if any(move.source is not None for move in self._moves):
             self._moves = await self._sizes.frozen_first(self._moves)
             return
-        # Each record has the whole configuration, so these shards share one. Probe them first: a target that refuses
-        # the probe of a recorded shard would also refuse to withdraw it, and the change could not be cancelled.
-        # Not beside shards that move: a frozen one would wait for these probes.
+        # Each write of the record `next` has the whole configuration, so these shards share one write. Probe them first:
+        # a target that refuses the probe of a recorded shard would also refuse to withdraw it, and the change could not be
+        # cancelled. This is not done if other shards are copied, because a frozen shard would wait for these probes.
         await self._for_each(self._moves, self._mover.probe)
         self._stored.expect_installs(move.shard for move in self._moves)
 
     async def give_back(self, old: ShardConfig, decided: ShardConfig) -> set[CleanupTask]:
-        """Let the sources serve the shards that stay, by the history. Returns what is left for the cleanup."""
+        """Tell the old groups to serve again the shards that did not move after all. These are the shards that have the
+        same owner in `old` and in `decided`, the configuration that the change ended with.
+
+        Returns the tasks that are left for the cleanup: to delete partial copies at the new groups, and to tell the old
+        groups that did not answer now.
+        """
         back = [move for move in self._moves if decided.shards[move.shard] == old.shards[move.shard]]
         if not back:
             return set()
@@ -114,17 +141,18 @@ class Attempt:
         return given | {CleanupTask(old.shards[shard], shard, self._num, keep=True) for shard in unreached}
 
     async def _for_each(self, moves: Sequence[Move], do: Callable[[Move], Awaitable[bool]]) -> set[int]:
-        """Call `do` for each move, some at the same time. Returns the shards for which it returned False."""
+        """Call `do` for each move, in order and several at a time. Returns the shards for which `do` returned False. The
+        first error stops all other calls, and is raised."""
         room = trio.CapacityLimiter(_at_once(moves))
         stay: set[int] = set()
         in_order = iter(moves)
 
         async def do_next_move() -> None:
             await room.acquire()
-            move = next(in_order)  # tasks get their turns in any order
+            move = next(in_order)  # chosen only now, because Trio starts the tasks in any order
             if not await do(move):
                 stay.add(move.shard)
-            room.release()  # not after an error: no further move may begin
+            room.release()  # an error skips this, so that no further move begins
 
         self._progress.trouble = ""
         try:
@@ -139,7 +167,9 @@ class Attempt:
     # --- the other kinds ---------------------------------------------------------------------------------------------
 
     async def first(self, directory: GroupDirectory) -> set[int]:
-        """The usual change, after each of its groups has shown that it never had shards (`shardkv.ctrler.first_change`)."""
+        """Create the shards of the cluster's first configuration, empty, at their groups. Before that, wait until each
+        group has shown that it holds no shards of an earlier configuration (`shardkv.ctrler.first_change`). Returns an
+        empty set, since no shard has an old group at which it could stay."""
         try:
             groups = await directory.groups(self._change.config)
             await wait_for_groups(self._change.config, groups, self._progress.note_step)
@@ -151,7 +181,9 @@ class Attempt:
         return await self.usual()
 
     async def repair(self) -> set[int]:
-        """Wait until the targets serve the shards that an operator's program sends them. Also raises `CodecError`."""
+        """Wait until the new groups serve all shards of a recovery. The controller copies nothing here, because
+        `shardkv recover` sends the shards. A rebuild has no such shards, and does not wait. Returns an empty set, since no
+        shard stays at its old group. Raises `CodecError` if a group's reply is malformed."""
         began, trouble = trio.current_time(), "`shardkv recover` copies the shards: if it has ended, run it again"
         waiting = {move.shard: move.target for move in self._copied_by_repair() if move.target is not None}
         try:
@@ -172,18 +204,21 @@ class Attempt:
         return await self.usual()  # without moves, this only clears the steps and the trouble of earlier attempts
 
     def _copied_by_repair(self) -> list[Move]:
-        """A repair's other shards are at their new owners before it is posted."""
+        """Return the moves of a recovery whose shards the operator's program must copy. All other shards of a rebuild or a
+        recovery are at their new owners before the change begins."""
         return [move for move in self._moves if move.shard in self._change.installs]
 
     async def cancelled(self, repairs: Repairs) -> set[int]:
-        """Take back each shard that its target does not serve. The change may be of any other kind."""
+        """End the moves of a cancelled change: each shard returns to its old group, unless its new group already serves it.
+        Returns the shards that stay at their old groups."""
         if repairs.of(self._num) is not None:
             self._moves = self._copied_by_repair()
         await self._skip_lost_versions(repairs)
         return await self._for_each(self._moves, self._mover.take_back)
 
     async def _skip_lost_versions(self, repairs: Repairs) -> None:
-        """For the shards of a cancelled change that go back to their source, and that a retired target may have served."""
+        """Raise the key versions of each shard that returns to its old group although its new group, which is now given up,
+        may have served it. The old group then never reuses a version that clients have seen with another value."""
         change, num = self._change, self._num
         skipped = set(repairs.retired)
         for shard, source, target in self._moves:
@@ -202,7 +237,8 @@ class Attempt:
 
 
 def _at_once(moves: Sequence[Move]) -> int:
-    """Shards that are created empty take no memory, and nobody waits for them. So each group can get one at a time."""
+    """Return how many of these moves may run at the same time. That is usually `MOVES_AT_ONCE`. If all shards are created
+    empty, they need no memory and no client waits, so the limit is at least the number of groups that get shards."""
     if any(move.source is not None for move in moves):
         return MOVES_AT_ONCE
     return max(MOVES_AT_ONCE, len({move.target.gid for move in moves if move.target is not None}))

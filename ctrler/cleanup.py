@@ -1,4 +1,5 @@
-"""The last step of a change: delete the shards at their old groups. A group that is unreachable is told later."""
+"""This module does the last step of a change, the *cleanup*: it deletes the moved shards at their old groups. After a
+cancelled change, it also tells groups to serve a shard again. A group that is unreachable is told later."""
 
 from __future__ import annotations
 
@@ -24,34 +25,43 @@ from shardkv.store.failpoints import remote_step
 DELETE = remote_step("move.delete", "the source deletes a shard")
 CLEAN = remote_step("config.cleaned", "what was moved away is deleted everywhere")
 DELETES_AT_ONCE = 16
-"""How many shards are deleted at the same time."""
+"""The cleanup deletes at most this many moved shards at their old groups at the same time."""
 DELETE_S = 1.0
-"""How long a delete at an old group is tried. After this it is left for a later cleanup."""
+"""The cleanup waits this many seconds for a group to delete a moved shard. After that, it leaves the shard for a later
+try."""
 
 
 class Cleaner:
-    """Does the tasks of the record `cleaned`, and adds those of later changes."""
+    """The cleaner deletes moved shards at their old groups, after a change of the configuration has ended. What it cannot
+    do now stays as a task in the stored record `cleaned`, so that any controller can do it later."""
 
     def __init__(self, records: Records, directory: GroupDirectory, repairs: Callable[[], Repairs]) -> None:
         self._records = records
         self._directory = directory
         self._repairs = repairs
-        self.configs: dict[int, ShardConfig] = {}  # by number: the ones that the next cleanup needs
-        self.groups: dict[int, ShardGroup] = {}  # the groups of the last change
-        self.unreachable: set[int] = set()  # the groups that did not answer the last cleanup
+        self.configs: dict[int, ShardConfig] = {}
+        """This caches the configurations before and after the last change, by number, so that the cleanup need not read
+        them."""
+        self.groups: dict[int, ShardGroup] = {}
+        """This caches the clients of the groups in the last change, by group number, for the cleanup right after that
+        change."""
+        self.unreachable: set[int] = set()
+        """These groups did not answer during the last cleanup. They are skipped until a cleanup that does not directly
+        follow a change."""
 
     async def read_cleanup(self) -> tuple[Cleanup, int]:
-        """What is left to clean up, and the version of that record."""
+        """Read which changes are cleaned up and which tasks are left. Also returns the version of that record, for a
+        conditional write."""
         value, version = await self._records.get(CLEANED, newest=False)
         return (Cleanup(0, frozenset()) if value is None else unpack_cleanup(value)), version
 
     async def clean(self, current: int | None = None, *, after_change: bool = False) -> bool:
-        """Delete old shards: tell the groups what the changes up to `current` took from them. (None: up to the
-        current configuration.) Returns False if something is left.
+        """Tell the groups to delete the shards that the changes up to number `current` took from them, and do the tasks
+        that earlier cleanups left. None means up to the current configuration. Returns True if no task is left.
 
-        A group that does not answer does not delay the others. Its tasks are remembered for the next call.
-        `after_change`: this is right after a change, so its records are still known, and groups that were silent
-        before are skipped.
+        A group that does not answer does not delay the others, and its tasks are stored for the next call. Pass
+        `after_change` directly after a change: the cleaner then reuses that change's clients, and skips groups that were
+        unreachable before.
         """
         if not after_change:
             self.unreachable.clear()
@@ -77,7 +87,7 @@ class Cleaner:
         return True
 
     async def _cleanup_of(self, num: int) -> set[CleanupTask]:
-        """What must be deleted after change `num`."""
+        """Return a task for each shard that change `num` took from a group, which tells that group to delete its copy."""
         old, new = [self.configs.get(n) or (await self._records.past(n)).config for n in (num - 1, num)]
         pairs = enumerate(zip(old.shards, new.shards, strict=True))
         return {
@@ -85,12 +95,13 @@ class Cleaner:
         }
 
     async def add_tasks(self, tasks: set[CleanupTask]) -> None:
-        """Remember these tasks for the next cleanup."""
+        """Add these tasks to the stored ones, so that the next cleanup does them."""
         if tasks:
             await self.change_tasks(lambda known: known | tasks)
 
     async def change_tasks(self, change: Callable[[frozenset[CleanupTask]], frozenset[CleanupTask]]) -> None:
-        """Store what `change` makes of the tasks of the next cleanup."""
+        """Replace the stored tasks of the next cleanup by `change(tasks)`. If the write fails or its reply is lost,
+        `change` is called again with the tasks that are stored then."""
         while True:
             cleanup, version = await self.read_cleanup()
             now = cleanup._replace(tasks=change(cleanup.tasks))
@@ -98,15 +109,14 @@ class Cleaner:
                 return
 
     async def _do_tasks(self, tasks: Collection[CleanupTask]) -> set[CleanupTask]:
-        """Do the tasks. Returns those that are done. After one timeout a group is not asked again."""
+        """Send each task's command to its group, and return the tasks that succeeded. After one timeout, a group's other
+        tasks are skipped."""
         room = trio.CapacityLimiter(DELETES_AT_ONCE)
         done: set[CleanupTask] = set()
 
         async def clean_shard(group: ShardGroup, shard_tasks: Sequence[CleanupTask]) -> None:
             async with room:
-                for (
-                    task
-                ) in shard_tasks:  # in the order of their numbers: a copy is revoked under the number that brought it
+                for task in shard_tasks:  # oldest change first: a revoke must name the change that installed the copy
                     if group.gid in self.unreachable:
                         return
                     try:
@@ -123,16 +133,17 @@ class Cleaner:
         return done
 
     async def forget(self, gid: int) -> None:
-        """A group is gone forever: forget what was to be cleaned up there. Raises `Refused` for a member, which may
-        still have to hear that it keeps a shard."""
+        """Drop all cleanup tasks of a group that is gone forever. Raises `Refused` if the group is still a member, because
+        a member may still have to be told to serve a shard again."""
         if gid in (await self._records.read_state()).members:
             raise Refused(f"group {gid} is a member of the configuration: it must leave first")
         await self.change_tasks(lambda tasks: frozenset(task for task in tasks if task.gid != gid))
 
 
 async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float) -> bool:
-    """Tell a group to delete a shard, or to keep it. False if it refuses. Raises `Unavailable` if it does not answer
-    in time."""
+    """Do one cleanup task: tell `group` to delete its copy of a shard, or to serve the shard again. Returns True if the
+    task is done or no longer needed, and False if the group refuses. Raises `Unavailable` if the group does not answer in
+    time."""
     command = Keep(task.shard, task.num) if task.keep else DeleteShard(task.shard, task.num)
     DELETE.begin.reach()
     body = await group.command(encode_command(command), deadline_s=deadline_s)

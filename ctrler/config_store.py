@@ -1,4 +1,4 @@
-"""What the controllers store: the records of a change, and the key/value stores that can keep them.
+"""This module defines the records that the controllers store, and the key/value stores that can keep them.
 
 The keys are text. The values are CBOR arrays that begin with the format's version, 2:
 
@@ -59,56 +59,69 @@ TOKENS = "tokens"
 
 
 def config_key(num: int) -> str:
-    """The key of a configuration in the history. The number has leading zeros, so the keys sort like the numbers."""
+    """Return the key under which the history keeps configuration `num`. The number has leading zeros, so that the keys sort
+    like the numbers."""
     return f"config/{num:015d}"
 
 
 def request_key(request: bytes) -> str:
-    """The key of a request's outcome."""
+    """Return the key of the record that holds the outcome of the change with the request id `request`."""
     return f"request/{request.hex()}"
 
 
 def addresses_key(gid: int) -> str:
-    """The key of a group's addresses."""
+    """Return the key of the record that holds the addresses and the identity of the group `gid`."""
     return f"addresses/{gid:010d}"
 
 
 class Cancel(IntEnum):
-    """Whether a change is cancelled, and by whom."""
+    """This says whether a change of the configuration is cancelled, and by whom. A stored change can only get a higher
+    value."""
 
     NO = 0
     SILENCE = 1
-    """By a controller. A shard was out of service because its new group did not accept it, or its old group has
-    lost it. The effect is that of YES."""
+    """A controller has cancelled the change on its own, because a shard's new group did not accept the shard for too long,
+    or because a group has lost its data. The shards are handled as after an operator's cancel (`YES`)."""
     YES = 2
-    """By an operator. Each shard goes back to its old group, unless its new group serves it."""
+    """An operator has cancelled the change. Each shard returns to its old group, unless its new group already serves it."""
     ACCEPT_LOSS = 3
-    """By an operator. A shard also goes back if its new group may serve it but does not answer. What was written
-    there is lost."""
+    """An operator has cancelled the change, and accepts the loss of writes. A shard returns to its old group even if its
+    new group does not answer and may have served it. Whatever was written there is lost."""
 
 
 class Change(NamedTuple):
-    """A change that was posted. The `nonce` tells it from the same change by another controller. `installs` are the
-    shards for which an INSTALL may have been sent."""
+    """This is a change of the configuration as the controllers store it, in the record `next`. It has everything that
+    another controller needs to finish the change."""
 
     config: ShardConfig
+    """This is the configuration that the change leads to. Its number is also the number of the change."""
     request: bytes = b""
+    """This is the id of the client's request, under which the outcome will be stored. If it is empty, none is stored."""
     nonce: bytes = b""
+    """These bytes are unique to one write of one controller. After a lost reply, they tell that controller whether the
+    stored change is its own."""
     time_ms: int = 0
+    """The change began at this time, in milliseconds since 1970."""
     installs: frozenset[int] = frozenset()
+    """The new groups may already serve these shards, because an INSTALL command may have been sent for them. A cancel must
+    ask the new group before it returns such a shard to the old one."""
     cancelled: Cancel = Cancel.NO
+    """This says whether the change is cancelled, and by whom."""
 
 
 class ChangeOutcome(NamedTuple):
-    """The outcome of a request: the number of the configuration, and the reason if the change was cancelled."""
+    """This is how a request for a change has ended. It is stored, so that a repeat of the request gets the same answer."""
 
     num: int
+    """This is the number of the configuration that the change ended with, or 0 if the change never began."""
     cancelled: str = ""
+    """This text says why the change was cancelled or refused. It is empty if the change succeeded."""
 
 
 class CleanupTask(NamedTuple):
-    """A group must still be told about a shard: that change `num` took it away, so that the group deletes it; or,
-    with `keep`, that the group keeps it."""
+    """A cleanup task is a command that the group `gid` must still get about one shard, after change `num`. Usually the
+    group must delete its copy of the shard. With `keep`, the shard did not move after all, and the group must serve it
+    again."""
 
     gid: int
     shard: int
@@ -117,15 +130,16 @@ class CleanupTask(NamedTuple):
 
 
 class Cleanup(NamedTuple):
-    """The changes up to `num` are cleaned up, except for these tasks. There may be several tasks for a shard, one for
-    each change. None of them replaces another."""
+    """This record says how far the controllers are with deleting moved shards at their old groups. The changes up to `num`
+    are cleaned up, except for `tasks`. A shard may have one task for each change, and none of them replaces another."""
 
     num: int
     tasks: frozenset[CleanupTask]
 
 
 def unpack_record(value: bytes, fields: int) -> list[Any]:
-    """The fields of a record after its format. Raises `CodecError`."""
+    """Decode a stored record, and return its fields without the leading format version. Raises `CodecError` if the record
+    has another format version, or does not have exactly this number of `fields`."""
     row = array(loads_stored(value))
     if row[:1] != [FORMAT]:
         raise CodecError(f"a record has format {(row or [None])[0]!r:.20}; this program knows format {FORMAT}")
@@ -134,26 +148,27 @@ def unpack_record(value: bytes, fields: int) -> list[Any]:
 
 @lru_cache(maxsize=4)
 def _parsed(text: str) -> ShardConfig:
-    """The controllers read the same configuration for each peer that calls, and for each group of a change."""
+    """Parse a configuration from its JSON text. The result is cached, because the controllers read the same configuration
+    for each peer that calls them, and for each group of a change."""
     return ShardConfig.from_json(text)
 
 
 def _config(text: Any) -> ShardConfig:
     try:
         return _parsed(text)
-    except (ValueError, TypeError, AttributeError) as error:  # the last two if it is no text
+    except (ValueError, TypeError, AttributeError) as error:  # the last two are raised if the value is not a text
         raise CodecError(f"not a configuration: {error}") from error
 
 
 def pack_change(change: Change) -> bytes:
-    """The value of `next`."""
+    """Encode a change of the configuration as the value of the record `next`."""
     config, request, nonce, time_ms, installs, cancelled = change
     return dumps([FORMAT, config.to_json(), request, nonce, time_ms, sorted(installs), int(cancelled)])
 
 
 @lru_cache(maxsize=2)
 def unpack_change(value: bytes) -> Change:
-    """The inverse of `pack_change`. Raises `CodecError`, like all functions here that decode."""
+    """Decode the value of the record `next` into the change that it holds. Raises `CodecError` if it is malformed."""
     text, request, nonce, time_ms, installs, cancelled = unpack_record(value, 6)
     shards = frozenset(checked_shard(shard) for shard in array(installs))
     return Change(
@@ -162,33 +177,35 @@ def unpack_change(value: bytes) -> Change:
 
 
 def pack_config(config: ShardConfig) -> bytes:
-    """The value of `current`."""
+    """Encode the configuration that is in force as the value of the record `current`."""
     return dumps([FORMAT, config.to_json()])
 
 
 def unpack_config(value: bytes) -> ShardConfig:
-    """The inverse of `pack_config`."""
+    """Decode the value of the record `current` into a configuration. Raises `CodecError` if it is malformed."""
     return _config(unpack_record(value, 1)[0])
 
 
 def pack_past(past: PastConfig) -> bytes:
-    """The value of `config/<num>`."""
+    """Encode an entry of the history of configurations as the value of the record `config/<num>`."""
     return dumps([FORMAT, past.config.to_json(), past.request, past.begun_ms, past.in_force_ms])
 
 
 def unpack_past(value: bytes) -> PastConfig:
-    """The inverse of `pack_past`."""
+    """Decode the value of a record `config/<num>` into an entry of the history of configurations. Raises `CodecError` if it
+    is malformed."""
     text, request, time_ms, end_ms = unpack_record(value, 4)
     return PastConfig(_config(text), request, time_ms, end_ms)
 
 
 def pack_outcome(outcome: ChangeOutcome) -> bytes:
-    """The value of `request/<hex id>`."""
+    """Encode how a request for a change has ended, as the value of the record `request/<hex id>`."""
     return dumps([FORMAT, outcome.num, outcome.cancelled] if outcome.cancelled else [FORMAT, outcome.num])
 
 
 def unpack_outcome(value: bytes) -> ChangeOutcome:
-    """The inverse of `pack_outcome`."""
+    """Decode the value of a record `request/<hex id>` into the outcome of that request. Raises `CodecError` if it is
+    malformed."""
     if len(array(loads_stored(value))) == 2:
         return ChangeOutcome(checked_int(unpack_record(value, 1)[0], 0, MAX_NUM, "a number"))
     num, why = unpack_record(value, 2)
@@ -198,12 +215,13 @@ def unpack_outcome(value: bytes) -> ChangeOutcome:
 
 
 def pack_cleanup(cleanup: Cleanup) -> bytes:
-    """The value of `cleaned`."""
+    """Encode how far moved shards are deleted at their old groups, as the value of the record `cleaned`."""
     return dumps([FORMAT, cleanup.num, [list(task) for task in sorted(cleanup.tasks)]])
 
 
 def unpack_cleanup(value: bytes) -> Cleanup:
-    """The inverse of `pack_cleanup`."""
+    """Decode the value of the record `cleaned`, which says how far moved shards are deleted at their old groups. Raises
+    `CodecError` if it is malformed."""
     num, rows = unpack_record(value, 2)
     tasks = set()
     for row in array(rows):
@@ -215,23 +233,29 @@ def unpack_cleanup(value: bytes) -> Cleanup:
 
 
 def pack_grants(grants: Iterable[Grant]) -> bytes:
-    """The value of `tokens`."""
+    """Encode the access tokens that the cluster accepts, sorted by name, as the value of the record `tokens`."""
     return dumps([FORMAT, [list(grant) for grant in sorted(grants)]])
 
 
 def unpack_grants(value: bytes) -> tuple[Grant, ...]:
-    """The inverse of `pack_grants`."""
+    """Decode the value of the record `tokens` into the access tokens that the cluster accepts. Raises `CodecError` if it is
+    malformed."""
     return checked_grants(unpack_record(value, 1)[0])
 
 
 def pack_addresses(addresses: dict[str, str], cluster: bytes, identity: int = 0) -> bytes:
-    """The value of `addresses/<gid>`."""
+    """Encode a group's addresses, {peer name: address}, as the value of the record `addresses/<gid>`. The record also has
+    the id of the cluster that wrote it, and the group's identity unless that is 0."""
     return dumps([FORMAT, dict(sorted(addresses.items())), cluster, *([identity] if identity else [])])
 
 
 def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, str], int]:
-    """The inverse of `pack_addresses`: addresses and identity. Empty and 0 if the record is missing, or if a `cluster` is
-    named and the record is from another."""
+    """Decode the value of a record `addresses/<gid>` into the group's addresses by peer name, and its identity (0 if it has
+    none).
+
+    Returns no addresses and 0 if `value` is None, or if the record was written by a cluster with another id than `cluster`,
+    as in a restored copy. With `cluster=None`, the id is not checked. Raises `CodecError` if the value is malformed.
+    """
     if value is None:
         return {}, 0
     addresses, written_in, *more = unpack_record(value, 3 if len(array(loads_stored(value))) == 4 else 2)
@@ -243,47 +267,59 @@ def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, 
 # --- the stores ------------------------------------------------------------------------------------------------------
 
 BUSY_S = 0.01
-"""How long to wait if too many reads are waiting already. A change that failed here would have to start again."""
+"""If the leader cannot take a read of a record, because too many reads wait already, it tries again after this many
+seconds. Failing instead would make a running change start again."""
 
 
 class ConfigStore(Protocol):
-    """A linearizable key/value store. Calls may be repeated."""
+    """The controllers keep their records in a store with this interface. It must be linearizable, and offer a get and a
+    conditional put. Both calls may be repeated."""
 
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
-        """The value and the version. Raises `NoKey`, `Unavailable`. Without `newest`, the answer may be as old as the
-        last one of this store, which saves the question whether there is anything newer."""
+        """Return the value and the version of `key`. Raises `NoKey` if it does not exist, and `Unavailable` if the store
+        cannot answer. With `newest=False`, the answer may be as old as this store's previous answer, which saves asking a
+        majority."""
         ...
 
     async def put(self, key: str, value: bytes, version: int) -> int:
-        """Store the value if the key has this `version`; 0 means that the key must be missing. Returns the new
-        version. Raises `VersionMismatch`, `NoKey`, `Unavailable` (nothing was written), `Maybe` (read the key again)."""
+        """Store the value if the key has this `version`, and return the new version. Version 0 means that the key must not
+        exist.
+
+        If it raises `VersionMismatch`, `NoKey` or `Unavailable`, nothing was written. If it raises `Maybe`, the outcome is
+        unknown, and the caller must read the key again.
+        """
         ...
 
 
 class RemoteStore:
-    """A kvsrv or a kvraft on the network. It waits for ever: without its store, a controller can do nothing."""
+    """This `ConfigStore` reaches a key/value server or Raft group over the network, through `client`. Its calls have no
+    deadline, because a controller can do nothing without its store."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
-        """See `ConfigStore`."""
+        """Return the value and the version of `key`, or raise `NoKey`. This waits until the server answers, and always
+        reads the newest value, whatever `newest` says."""
         return await self._client.get(key, deadline_s=None)
 
     async def put(self, key: str, value: bytes, version: int) -> int:
-        """See `ConfigStore`."""
+        """Store the value if the key has this `version` (0 for a new key), and return the new version. This waits until the
+        server answers. `ConfigStore.put` lists the errors."""
         return await self._client.put(key, value, version, deadline_s=None)
 
 
 class LocalStore:
-    """The group of this peer, without a network in between. Raises `Unavailable` if this peer does not lead."""
+    """This `ConfigStore` uses the Raft group of the peer that the controller runs on, without a network client in between.
+    Writes, and reads of the newest value, raise `Unavailable` if this peer does not lead."""
 
     def __init__(self, group: ReplicatedStateMachine, machine: VersionedMachine) -> None:
         self._group = group
         self._machine = machine
 
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
-        """See `ConfigStore`."""
+        """Return the value and the version of `key`, or raise `NoKey`. With `newest`, this peer first confirms that it
+        still leads, and raises `Unavailable` if it does not. Otherwise it reads its own state at once."""
         args = [key.encode()]
         while True:
             answer = _Answer()
@@ -303,7 +339,9 @@ class LocalStore:
         return row
 
     async def put(self, key: str, value: bytes, version: int) -> int:
-        """See `ConfigStore`. It needs no session: the operation is proposed only once."""
+        """Commit a write of the value through Raft if the key has this `version` (0 for a new key), and return the new
+        version. `ConfigStore.put` lists the errors. The write is proposed only once, so it needs no session to filter
+        duplicates."""
         operation = own(encode_command(Put(key.encode(), value, version)))
         answer = _Answer()
         self._group.submit(operation, answer.set)
@@ -320,7 +358,7 @@ class LocalStore:
 
 
 class _Answer:
-    """A value that one task sets and one task waits for."""
+    """This carries one result from a callback, which calls `set`, to a task, which awaits `wait`."""
 
     def __init__(self) -> None:
         self._event = trio.Event()

@@ -1,4 +1,7 @@
-"""The controller: it changes the configuration, and moves the shards (MIT 6.5840 lab 5, parts A to C).
+"""The controller changes the configuration, and moves the shards between groups (MIT 6.5840 lab 5, parts A to C).
+
+The *configuration* says which group owns each shard. A *change*, such as a join, a leave or a move, leads to the next
+configuration, and has the same number. A shard moves from its *source* group to its *target* group.
 
 A change has these steps:
 
@@ -76,41 +79,57 @@ RECORD = remote_step("config.record", "a configuration goes into the history")
 ENFORCE = remote_step("config.current", "a configuration comes into force")
 
 CONFIRM_GROUP_S = 0.5
-"""How long a new group may take to confirm that it is the right one."""
+"""Before a group joins, the controller waits this many seconds for a peer at the given addresses to confirm that it belongs
+to that group. If none answers, the join goes on."""
 
 
 class NotRunning(Refused):
-    """The change that was to be cancelled does not run."""
+    """A cancel raises this if no change is running, or if the running change is not the one to be cancelled."""
 
 
 class Status(NamedTuple):
-    """How far the controllers are: the current configuration, the next one while a change runs, the steps that its
-    shards are at, and what is wrong. `left` counts the shards that are still to be cleaned up, by group. `copies` has
-    the shards whose move has begun, and `fallbacks` counts the live copies that this controller has given up."""
+    """The status tells an operator how far the running change of the configuration and the cleanup of old shards are."""
 
     current: int
+    """This is the number of the configuration that is in force."""
     next: int
+    """This is the number of the configuration that the running change leads to. It equals `current` if no change runs."""
     cleaned: int
+    """The changes up to this number are cleaned up: their moved shards are deleted at the old groups, except for the shards
+    that `left` counts."""
     steps: tuple[MoveStep, ...]
+    """This says for each moving shard which step of its move it is at, and which group it waits for."""
     trouble: str
+    """This text tells the operator why the running change makes no progress. It is empty if no problem is known."""
     cancelled: bool
+    """This is true if the running change was cancelled, and is now returning shards to their old groups."""
     left: dict[int, int]
+    """This counts, by group number, the shards that the group must still be told to delete or to serve again."""
     copies: Mapping[int, CopyProgress]
+    """This has the progress of each shard whose move has begun in the running change, by shard number."""
     fallbacks: int
+    """This counts how often this controller had to freeze a large shard for its copy, instead of copying it while clients
+    could still use it."""
 
 
 class Controller:
-    """A controller on any `ConfigStore`. `group_of(gid, addresses)` returns a client of a group.
+    """A controller changes the cluster's configuration, and moves the shards accordingly. It keeps everything that must
+    survive a crash in `store`, so another controller on the same store can finish its work.
 
-    * `nonce`: random bytes of this controller, to recognize its own changes in the store.
-    * `now`: its clock, for the ages in `status`.
-    * `page_bytes`: about how much of a shard is copied at a time.
-    * `cleans`: whether a change returns only after the old copies are deleted. Otherwise call `clean` afterwards.
-    * `level`: the cluster's level. It must not rise while a change runs (`shardkv.ctrler.upgrade`).
-    * `repairs`: the record `repairs` as the store has it now. Without it there is no rebuild and no recovery.
-    * `used_groups`: the groups that have said that they have had shards. Without it the first change checks none.
-    * `renewed`: whether `shardkv ctrl renew` has made the store.
-    * `warn`: gets a line for the log when a live copy falls back to a frozen one.
+    * `group_of(gid, addresses)` returns a client of a shard group.
+    * `nonce` is random bytes that no other controller has. With them, the controller recognizes its own changes in the
+      store.
+    * `shards` is the cluster's number of shards, and `cluster` is its id.
+    * `now` is the clock for the ages in `status`, in seconds. `wall_ms` is the clock for the times in the history.
+    * `page_bytes` says about how much of a shard is copied in one call.
+    * `cleans` says whether a change also deletes the moved shards at their old groups before it returns. If it is false,
+      call `cleaner.clean` afterwards.
+    * `level` returns the cluster's feature level, which must not rise while a change runs (`shardkv.ctrler.upgrade`).
+    * `repairs` returns the stored record of rebuilds and recoveries. Without it, the controller supports neither.
+    * `used_groups` has the groups whose peers have said that they once held shards. The first configuration is refused if
+      it would hide such data. With None, this is not checked.
+    * `renewed` says whether `shardkv ctrl renew` made the store, to replace controllers that were lost.
+    * `warn` gets a line for the log when a large shard has to be frozen for its copy.
     """
 
     def __init__(
@@ -132,7 +151,7 @@ class Controller:
         warn: Callable[[str], None] = lambda line: None,
     ) -> None:
         self.records = Records(store, shards)
-        """All reads and writes of the store go through this object."""
+        """The controller reads and writes its stored records, such as the current configuration, through this object."""
         self.directory = GroupDirectory(self.records, group_of, nonce, cluster, level, repairs)
         self.cleaner = Cleaner(self.records, self.directory, repairs)
         self._renewed = renewed
@@ -147,23 +166,34 @@ class Controller:
         self._cleans = cleans
         self._progress = ChangeProgress(warn)
         self._posts = 0
-        self._change_scope = trio.CancelScope()  # around the change that this controller carries out
-        self._causes: dict[int, str] = {}  # the last change that this controller has cancelled by itself, and why
+        self._change_scope = trio.CancelScope()
+        """This scope surrounds the attempt at a change that this controller is making. Cancelling it ends the attempt, and
+        the controller then reads from the store how to go on."""
+        self._causes: dict[int, str] = {}
+        """If this controller has cancelled a change on its own, this maps the number of the last such change to the
+        reason."""
 
-    # --- step 1: to ask for a change, and to post it ------------------------------------------------------------------
+    # --- step 1: plan a change, and post it ---------------------------------------------------------------------------
 
     async def init_config(self, groups: Mapping[int, Sequence[str]], request: bytes = b"") -> int:
-        """Make the first configuration: these groups own all shards, which are created empty. `groups` is {gid:
-        addresses}. Returns the number of the current configuration, also if another controller was faster."""
+        """Make the cluster's first configuration, in which these groups own all shards. The shards are created empty.
+        `groups` maps each group number to the addresses of its peers, and `request` is the request id.
+
+        If a configuration exists already, or another controller makes one first, nothing changes. Returns the number of the
+        current configuration.
+        """
         current, _ = await self.current()
         if current.num:
             return current.num
         return await self.join(groups, request, only_first=True)
 
     async def join(self, groups: Mapping[int, Sequence[str]], request: bytes = b"", *, only_first: bool = False) -> int:
-        """Add groups and rebalance. `groups` is {gid: addresses}. Returns the number of the new configuration. If the
-        call is repeated with the same `request`, it returns the recorded outcome. Raises `Refused`, for example if a
-        group is a member already."""
+        """Add groups to the configuration, and move shards to them until the groups are balanced. `groups` maps each group
+        number to the addresses of its peers. With `only_first`, nothing changes if a configuration exists already.
+
+        Returns the number of the new configuration. A repeated call with the same `request` id gives the stored outcome of
+        the first. Raises `Refused`, for example if a group is a member already.
+        """
         named = {gid: server_names(gid, len(addresses)) for gid, addresses in groups.items()}
 
         def make(config: ShardConfig) -> ShardConfig | None:
@@ -172,13 +202,17 @@ class Controller:
         return await self._change(make, request, groups)
 
     async def leave(self, gids: Sequence[int], request: bytes = b"") -> int:
-        """Remove groups and rebalance. Raises `Refused` for a group that is not a member, and for the last group
-        while it holds keys. A key may be written just after this check. Then the change is cancelled, and group and
-        key stay."""
+        """Remove groups from the configuration, and move their shards to the remaining groups. Returns the number of the
+        new configuration.
+
+        Raises `Refused` for a group that is not a member, and for the last group while it holds keys. If a key is written
+        to the last group just after that check, the change is cancelled, and both the group and the key stay.
+        """
         return await self._change(lambda config: config.leave(list(gids)), request)
 
     async def move(self, shard: int, gid: int, request: bytes = b"") -> int:
-        """Give one shard to a group, without rebalancing. Raises `Refused`."""
+        """Give one shard to the group `gid`, without rebalancing the others. Returns the number of the new configuration.
+        Raises `Refused`, for example if the group is not a member."""
         return await self._change(lambda config: config.move(shard, gid), request)
 
     async def _change(
@@ -187,9 +221,12 @@ class Controller:
         request: bytes,
         new_groups: Mapping[int, Sequence[str]] = MappingProxyType({}),
     ) -> int:
-        """Post the change that `make` returns for the current configuration, and carry it out. If another controller
-        was faster, try again with the new configuration. `new_groups` has the addresses of new groups. (Later their
-        peers report the addresses themselves.)"""
+        """Make a change from beginning to end, and return the number of the new configuration.
+
+        `make` computes the new configuration from the current one, or returns None if nothing is to change. If another
+        controller stores its change first, `make` is called again with the result of that change. `new_groups` has the
+        addresses of the groups that join; later their peers report the addresses themselves.
+        """
         while True:
             state = await self.init_controller()
             if state.running is not None:
@@ -212,8 +249,9 @@ class Controller:
                     raise Maybe(f"change {new.num} has begun, and some controller will finish it: {error}") from error
 
     async def _post(self, state: ConfigState, new: ShardConfig, request: bytes) -> ConfigState | None:
-        """Post a change: a conditional put of `next`. Returns the new state, or None if another change was posted
-        first."""
+        """Begin the change to the configuration `new`: check the groups that join, and store the change in the record
+        `next`. Returns the state with this change, or None if another change was stored since `state` was read. Raises
+        `Refused` if the change is not possible."""
         current = state.current
         assert new.num == current.num + 1, f"from {current.num} to {new.num}"
         try:
@@ -224,6 +262,9 @@ class Controller:
         return await self._put_next(state, Change(new, request))
 
     async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
+        """Write `change` to the record `next`, if that record is still as `state` has it. Returns the state with this
+        change, or None if the change was not stored. If the reply to the write is lost, the nonce in the record shows whose
+        change it is."""
         for gid in sorted(change.config.groups.keys() - state.current.groups.keys()):
             await self.directory.forget_identity(gid)
         self._posts += 1
@@ -240,11 +281,11 @@ class Controller:
             now = await self.read_state()
             return now if now.change is not None and now.change.nonce == nonce else None
 
-    # --- steps 2 to 5: to carry out a posted change -------------------------------------------------------------------
+    # --- steps 2 to 5: carry out a posted change ----------------------------------------------------------------------
 
     async def init_controller(self) -> ConfigState:
-        """If another controller left a change unfinished, finish it. Returns the state afterwards, in which another
-        controller may have posted the next one."""
+        """Finish the change that another controller has left unfinished, if there is one. Returns the stored state
+        afterwards, in which another controller may already have begun the next change."""
         state = await self.read_state()
         if state.running is not None:
             await self._finish(state)
@@ -252,7 +293,9 @@ class Controller:
         return state
 
     async def _finish(self, state: ConfigState) -> ChangeOutcome:
-        """Carry out the last posted change to its end. Returns its outcome as soon as it is in force."""
+        """Carry out the change in `state` until it has ended, and return its outcome. This makes a new attempt whenever the
+        change is cancelled or a group gets new addresses. It also returns the outcome if another controller finishes the
+        change."""
         change = state.change  # another controller may have finished it already
         assert change is not None, "no change was posted"
         num = change.config.num
@@ -270,7 +313,7 @@ class Controller:
                     with suppress(NotRunning):
                         await self._cancel_because(num, f"group {error.gid} has lost its data; run `{recover}`")
                 except UnexpectedReply:
-                    # The reason may be that a group has not heard yet to delete an old copy, or to keep its shard.
+                    # The reason may be that a group was not yet told to delete an old copy, or to serve a shard again.
                     await self.cleaner.clean()
                     before, (cleanup, _) = cleanup, await self.cleaner.read_cleanup()
                     if cleanup == before and self.cleaner.unreachable.isdisjoint(
@@ -283,7 +326,8 @@ class Controller:
         return _outcome(change, (await self.records.past(num)).config, self._causes)
 
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
-        """One attempt at steps 2 to 5."""
+        """Make one attempt to finish a stored change: move its shards, add the result to the history, put the new
+        configuration in force, and clean up if this controller does that itself. Returns the outcome of the change."""
         old, num = state.current, change.config.num
         await self._require_no_retired(state, change)
         moves = await self._moves(old, change.config)
@@ -298,13 +342,16 @@ class Controller:
         return _outcome(change, decided, self._causes)
 
     async def _moves(self, old: ShardConfig, new: ShardConfig) -> list[Move]:
+        """Return a `Move` for each shard whose owner differs between the two configurations, with clients of both its
+        groups."""
         moving = [s for s in range(len(new.shards)) if old.shards[s] != new.shards[s]]
         gids = {config.shards[s] for s in moving for config in (old, new)} - {0}
         groups = self.cleaner.groups = {gid: await self.directory.group(gid) for gid in sorted(gids)}
         return [Move(s, groups.get(old.shards[s]), groups.get(new.shards[s])) for s in moving]
 
     async def _move_shards(self, attempt: Attempt, old: ShardConfig, change: Change) -> set[int]:
-        """Choose the kind of change. Returns the shards that stay."""
+        """Move the shards in the way that fits the change, which may be cancelled, a repair, the cluster's first change, or
+        a usual one. Returns the shards that stay at their old groups."""
         if change.cancelled:
             return await attempt.cancelled(self.repairs())
         if self.repairs().of(change.config.num) is not None:
@@ -314,8 +361,13 @@ class Controller:
         return await attempt.usual()
 
     async def _record(self, change: Change, wanted: ShardConfig) -> ShardConfig:
-        """Write the history and the outcome of the request. This comes before `current`, so that no later change can
-        overtake it. Returns the configuration in the history. If another controller wrote it first, that one counts."""
+        """Store the result of a change: the configuration `wanted` in the history, and the outcome for the client that
+        asked.
+
+        Returns the configuration that the history now has under this number. If another controller wrote that entry first,
+        its configuration counts, and may differ from `wanted`. Call this before the configuration comes into force, so that
+        no later change can begin while these records are missing.
+        """
         RECORD.begin.reach()
         past = PastConfig(wanted, change.request, change.time_ms, self._wall_ms())
         ours = await self.records.create(config_key(wanted.num), pack_past(past))
@@ -328,7 +380,8 @@ class Controller:
         return decided
 
     async def _put_in_force(self, state: ConfigState, config: ShardConfig) -> bool:
-        """Make `config` the current configuration, with a conditional put. False if a later one is in force already."""
+        """Make `config` the current configuration, unless another controller has done so already. Returns True if `config`
+        is in force now, and False if a later configuration is."""
         current, version = state.current, state.current_version
         while current.num < config.num:
             ENFORCE.begin.reach()
@@ -341,7 +394,9 @@ class Controller:
     # --- what is checked before a post --------------------------------------------------------------------------------
 
     async def _plan(self, make: Callable[[ShardConfig], ShardConfig | None], old: ShardConfig) -> ShardConfig | None:
-        """What `make` returns for this configuration, if that change is allowed. Raises `Refused`."""
+        """Compute the next configuration as `make(old)`, and check that the change is allowed. Returns None if `make` does,
+        which means that nothing is to change. Raises `Refused` if the change is invalid, needs a lost group, would leave
+        keys without an owner, or must wait for a rebuild or a restore."""
         if not old.num and (pending := await self.pending_rebuild_or_restore()):
             raise Refused(PENDING_WORK_TEXT[pending])
         try:
@@ -355,6 +410,7 @@ class Controller:
         return new
 
     async def _require_empty(self, config: ShardConfig) -> None:
+        """Raise `Refused` unless all groups of `config` answer that they hold no keys. Only then may they all leave."""
         for gid in sorted(config.groups):
             group = await self.directory.group(gid)
             try:
@@ -366,15 +422,18 @@ class Controller:
                 raise Refused(f"group {gid} cannot leave: it is the last one, and holds keys")
 
     async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:
-        """Prepare a change that is no repair."""
+        """Do the last steps before a join, a leave or a move is stored. For the cluster's first change, raise `Refused` if
+        a group holds shards of an earlier configuration. Also remove the entry of a rebuild or a recovery that was noted
+        but never began, because this change could get its number."""
         if not old.num and self._used_groups is not None:
             await require_unused_groups(new, await self.directory.groups(new), self._used_groups)
         if self.repairs().until(old.num) != self.repairs():
             await self.change_repairs(lambda repairs: repairs.until(old.num))
 
     async def _admit(self, gid: int) -> None:
-        """Refuse a new group if other servers answer at its addresses, or if it cannot take the cluster's level. A silent
-        group may join: its shards wait for it."""
+        """Check a group that is about to join. Raises `Refused` if only servers of another group answer at its addresses,
+        or if it cannot run at the cluster's feature level. A group that does not answer may join, and its shards then wait
+        for it."""
         group = await self.directory.group(gid)
         attempt_s = CONFIRM_GROUP_S / max(1, len(group.addresses))
         try:
@@ -385,7 +444,7 @@ class Controller:
                     f"group {gid} is not at these addresses: {'; '.join(sorted(group.wrong_servers.values()))}"
                 ) from None
 
-    # --- to read ------------------------------------------------------------------------------------------------------
+    # --- reads --------------------------------------------------------------------------------------------------------
 
     async def current(self) -> tuple[ShardConfig, int]:
         """Read the configuration that is in force, and the version of its record. A new cluster has configuration 0, which
@@ -393,12 +452,12 @@ class Controller:
         return await self.records.current()
 
     async def read_state(self) -> ConfigState:
-        """Read the configuration that is in force, together with the change that was posted last."""
+        """Read the configuration that is in force, together with the last stored change, which may still be running."""
         return await self.records.read_state()
 
     async def query(self, num: int | None = None) -> Routing:
-        """The current configuration, the next one while a change runs, and the groups' addresses. With a number, the
-        configuration of that number. Raises `NoKey` if there is none."""
+        """Return the current configuration, the next one while a change runs, and the addresses of their groups. With
+        `num`, return the past configuration of that number instead, or raise `NoKey` if there is none."""
         state = await self.read_state()
         current, change = state.current, state.running
         following = None if change is None else change.config
@@ -409,8 +468,9 @@ class Controller:
         return Routing(current, following, addresses)
 
     async def history(self, first: int = 1, last: int | None = None) -> list[PastConfig]:
-        """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
-        current, _ = await self.current()  # after this read, the peer's own state has all of them
+        """Return the past configurations with the numbers `first` to `last`, the oldest first. If `last` is None, the list
+        ends with the current configuration. Numbers that a rebuild or a recovery skipped are left out."""
+        current, _ = await self.current()  # after this read, the peer's own state has the whole history
         end = current.num if last is None else last
         return [
             await self.records.past(num, newest=False)
@@ -418,7 +478,8 @@ class Controller:
         ]
 
     async def status(self) -> Status:
-        """How far the running change is."""
+        """Report how far the running change is, which groups its shards wait for, and how many old shards are left to
+        delete."""
         state = await self.read_state()
         cleanup, _ = await self.cleaner.read_cleanup()
         change, num = state.running, state.current.num
@@ -430,17 +491,22 @@ class Controller:
         return Status(num, following, cleanup.num, steps, trouble, cancelled, left, copies, self._progress.fallbacks)
 
     async def pending_rebuild_or_restore(self) -> str:
-        """What must come instead of a first change (`shardkv.ctrler.first_change`); "" if nothing."""
+        """Return "rebuild" or "restore" if these controllers have no configuration and must get it in that way, because the
+        cluster has had data before. Return "" if they have a configuration, or if the cluster is new and may begin with a
+        join."""
         if (await self.records.current(newest=False))[0].num:
             return ""
         return pending_work(self._renewed, self.repairs().epoch, (await self.records.get(RESTORING, newest=False))[0])
 
-    # --- to cancel ----------------------------------------------------------------------------------------------------
+    # --- cancels ------------------------------------------------------------------------------------------------------
 
     async def cancel(self, wanted: Cancel = Cancel.YES, *, num: int | None = None) -> int:
-        """Cancel the running change, or only if its number is `num`. Returns its number. The controller that carries
-        it out then ends it; `shardkv.ctrler.moves` says where each shard stays. Raises `NotRunning` if no such change
-        runs."""
+        """Mark the running change as cancelled in the store, and return its number. With `num`, do so only if the running
+        change has that number. `wanted` says who cancels, and whether writes may be lost.
+
+        This does not wait: the controller that carries out the change then ends it, and `shardkv.ctrler.moves` says where
+        each shard stays. Raises `NotRunning` if no such change runs.
+        """
         while True:
             state = await self.read_state()
             change = state.running
@@ -454,11 +520,14 @@ class Controller:
         return change.config.num
 
     async def _cancel_because(self, num: int, why: str) -> None:
+        """Cancel change `num` on the controller's own decision, and remember `why` for the reply to the client."""
         self._causes = {num: why}
         await self.cancel(Cancel.SILENCE, num=num)
 
     async def cancel_if_it_needs(self, state: ConfigState, gids: Collection[int]) -> bool:
-        """Cancel the running change of this state if it needs one of these groups. Returns whether it does."""
+        """Cancel the change that runs in `state` if it depends on one of the groups `gids`: such a group joins, gets a
+        shard or has to hand one over. Returns True if the change depends on one of them, and False if it does not or no
+        change runs."""
         if (change := state.running) is None:
             return False
         old, new = state.current, change.config
@@ -477,14 +546,19 @@ class Controller:
     async def repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int] = frozenset()
     ) -> int:
-        """`post_repair`, then `finish_repair`."""
+        """Store a rebuild or a recovery as a change to `config`, and carry it out. Returns the number of the new
+        configuration. This is `post_repair` followed by `finish_repair`, which describe the arguments and errors."""
         return await self.finish_repair(await self.post_repair(repair, config, request, copied))
 
     async def post_repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int]
     ) -> ConfigState:
-        """Post a repair. It will wait until somebody has installed the shards in `copied`. All others are where `config` has
-        them already. Raises `Maybe`."""
+        """Begin a rebuild or a recovery: add `repair` to the stored list of repairs, and store the change to `config`.
+        Returns the new state, for `finish_repair`.
+
+        The change will wait until the operator's program has installed the shards in `copied`. All other shards must
+        already be where `config` puts them. Raises `Maybe` if another change came first.
+        """
         state = await self.read_state()
         if state.running is not None or state.current.num != repair.after:
             raise Maybe("another change came first; ask again")
@@ -495,16 +569,22 @@ class Controller:
         return posted
 
     async def finish_repair(self, posted: ConfigState) -> int:
-        """Carry out a posted repair. Returns its number. Raises `Refused` if it is cancelled."""
+        """Carry out the rebuild or recovery that `post_repair` has stored, and whose result is `posted`. Returns the number
+        of the new configuration. Raises `Refused` if the change is cancelled."""
         return num_of(await self._finish(posted))
 
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
-        """Store what `change` makes of the record `repairs`."""
+        """Update the stored record of rebuilds, recoveries and retired groups to `change(old record)`. If the write fails
+        or its reply is lost, `change` is called again, possibly with its own result."""
         await self.records.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
 
     async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
-        """A group retired between `require_no_lost_groups` and the post finds no change to cancel. A rebuild waits for no
-        group, and may give shards to a lost one."""
+        """Cancel the running change and raise `ChangeOutdated` if the change depends on a retired group, one that is given
+        up forever.
+
+        Retiring a group cancels such a change, too. But it finds nothing to cancel if it comes after the change was checked
+        and before it was stored. A rebuild is exempt: it waits for no group, and may assign shards to a lost one.
+        """
         repairs = self.repairs()
         repair = repairs.of(change.config.num)
         if change.cancelled or (repair is not None and repair.kind == REBUILD):
@@ -514,6 +594,9 @@ class Controller:
 
 
 def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) -> ChangeOutcome:
+    """Work out what to tell the client of a change that has ended with the configuration `decided`. If that differs from
+    the configuration that was asked for, the change counts as cancelled. `causes` has the reasons that this controller
+    knows, by the number of the change."""
     asked, num = change.config, decided.num
     if decided == asked:
         return ChangeOutcome(num)

@@ -1,7 +1,8 @@
-"""Copies shards: it does the actions that each `CopyProgress` asks for, through that shard's `MoveCalls`.
+"""This module copies shards from their old groups to their new ones. For each shard, a `CopyProgress` says which action
+comes next, and the copier does that action through the shard's `MoveCalls`.
 
-Which action comes next is decided in `shardkv.ctrler.copy_progress`. Here is only what waits: the calls, and the limits
-that the shards of a change share.
+The rules of a copy are in `shardkv.ctrler.copy_progress`. This module has only the parts that wait: the calls, and the
+limits that all shards of a change share.
 """
 
 from __future__ import annotations
@@ -25,22 +26,27 @@ from shardkv.replies import ShardPage, ShardStatus
 from shardkv.shard_copy import is_live_position
 
 StatusOf = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
-"""Tells how large a shard is at its source."""
+"""A function of this type asks a group about one of its shards, to learn how large the shard is before it is copied. It
+returns None if the group cannot tell."""
 
 
 class Copier:
-    """Runs the copies of one change. `shardkv.ctrler.moves.Mover` describes the arguments."""
+    """The copier runs the shard copies of one change, and applies the limits that they share. `page_bytes` is the most that
+    one call copies. `status_of(group, shard)` tells how large a shard is; it is None if no clients use the old groups."""
 
     def __init__(self, page_bytes: int, status_of: StatusOf | None) -> None:
         self._status_of = status_of
         self._limit = FreezeLimit()
         self._page = Window(page_bytes, FIRST_PAGE_BYTES)
-        """How long a page may be. All shards share it, because their pages wait behind each other."""
+        """This adapts the size of a page, the part of a shard that one call copies, to the speed of the copy. All shards
+        share it, because their pages wait behind each other."""
         self._rest, self._live_rest = Rest(), Rest()
-        """A frozen shard does not rest for the pages of live copies."""
+        """These two throttles make copies pause when a group is busy with clients. One is for frozen shards and one for
+        shards that are still served, so that a frozen shard never pauses because of another shard's pages."""
 
     async def run(self, copy: CopyProgress, calls: MoveCalls) -> None:
-        """Until the target serves the shard. Raises what the calls raise."""
+        """Copy one shard: do each action that `copy` asks for, until the new group serves the shard. Errors of `calls` pass
+        through."""
         with ExitStack() as room:
             while copy.action is not Action.DONE:
                 await self._act(copy, calls, room)
@@ -79,6 +85,8 @@ class Copier:
                 assert_never(copy.action)
 
     async def _reserve(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
+        """Wait until the shard's two groups may freeze this many more bytes, and reserve that amount until `room` is
+        closed. Reports to `copy` whether the reservation succeeded or the wait timed out."""
         calls.waits_for_no_group()
         gids, size = (calls.source.gid, calls.target.gid), copy.room_bytes
         waits = copy.waits_for_room and not self._limit.has_room(gids, size)
@@ -92,7 +100,8 @@ class Copier:
         copy.reserved(waited=waits)
 
     async def _copy_pages(self, copy: CopyProgress, calls: MoveCalls) -> None:
-        """Copy at least one page. The next one is read while one is sent."""
+        """Copy one or more pages of the shard from its old group to its new one, until `copy` says that the current action
+        is over. The next page is read while the previous one is being sent."""
         pages, taken = trio.open_memory_channel[tuple[ShardPage, float]](0)
         both = trio.CancelScope()
 
@@ -138,7 +147,8 @@ class Copier:
             copy.page_sent(page, reply.position, reply.staged, self._page.size_bytes)
 
     async def _throttle(self, copy: CopyProgress, calls: MoveCalls) -> Rest | None:
-        """Wait until the next page may be sent. Returns the `Rest` for which that page counts."""
+        """Wait until the shard's next page may be sent, so that the copy leaves time for clients and for frozen shards.
+        Returns the throttle to which the caller must report that page, or None if the page is not throttled."""
         if copy.action is Action.COPY_LIVE:
             calls.waits_for_no_group()
             if copy.is_throttled:
@@ -153,6 +163,8 @@ class Copier:
 
 
 def _target_is_at(copy: CopyProgress, position: bytes | None) -> None:
+    """Tell `copy` what the new group has replied: the position at which the copy continues, or None if it already serves
+    the shard."""
     if position is None:
         copy.installed()
     else:

@@ -1,4 +1,8 @@
-"""The copy of one shard from its source to its target: events in, the next action out.
+"""This module has the rules for copying one shard from its old group (the *source*) to its new group (the *target*). They
+form a state machine: it takes events, and says which action comes next.
+
+A shard is copied in *pages*, one per call. To *freeze* a shard means that the source stops serving it, so its clients wait.
+A *patch* sends a key again that changed after it was copied.
 
 A `CopyProgress` does no I/O and has no clock. `shardkv.ctrler.copier` does what its `action` says, and reports the result by
 calling an event's method. Nothing of it is stored: only the target knows the copy's *position*, so any controller can
@@ -64,62 +68,79 @@ from shardkv.replies import ShardPage, ShardStatus
 from shardkv.shard_copy import EMPTY_SUMMARY, Summary, is_frozen_position, is_live_position
 
 SENT_TIMES = 3
-"""A live copy gives up when it has sent so many times the shard's first size."""
+"""A shard is copied while it is still served only until this many times its initial size has been sent. If clients write so
+fast that the copy has not caught up by then, the shard is frozen for the rest."""
 LOSSES_MAX = 3
-"""It also gives up when the source has lost its notes so often."""
+"""A shard that is copied while it is served must start again if its old group loses track of the changed keys. After this
+many such losses, the shard is frozen for its copy instead."""
 NOTE_EVERY_S = 3.0
-"""How often NOTE is repeated during a live copy. So a peer that has restarted takes notes again, and can take over."""
+"""While a served shard is copied, the controller repeats NOTE, the command to track changed keys, after this many seconds.
+So a peer that has restarted tracks them again, and the copy can go on if that peer becomes the leader."""
 URGENT_PAGES = 4
-"""How many pages a shard may take to catch up just before its freeze. Other shards wait meanwhile."""
+"""Just before a shard is frozen, its copy may send this many pages to catch up with the latest writes. The copies of other
+shards wait meanwhile."""
 FROZEN_BYTES = 2 << 20
-"""The most frozen bytes that one group sends or receives at a time. A larger shard moves alone."""
+"""The frozen shards that one group sends or receives at a time may have this many bytes together, which keeps their
+clients' wait short. A larger shard moves alone."""
 LAST_PAGE_BYTES = FROZEN_BYTES // 4
-"""What a shard counts for in the `FreezeLimit` when its live copy has caught up."""
+"""If a shard was copied while it was served and the copy has caught up, little is left to send after its freeze. It then
+counts for at most this many bytes in the limit on frozen bytes (`FreezeLimit`)."""
 COPIES_AT_ONCE = 2
-"""If the target refuses to install a copy, the shard is copied again. After this many copies there is a pause."""
+"""If the new group refuses to install a copy of a shard, the shard is copied again. After this many refused copies, the
+controller pauses before each further one."""
 COPY_PAUSE_S = (1.0, 60.0)
-"""The first and the longest of these pauses."""
+"""These are the first and the longest pause, in seconds, before a shard is copied again whose copies were refused several
+times. The pause doubles with each refusal."""
 
 _ROW_BYTES = 25
-"""What a row needs in a page, besides its key and value."""
+"""Each key takes about this many bytes in a page of a shard's copy, in addition to the key itself and its value."""
 
 START_AGAIN = ShardPage(b"", b"", False, patches=b"")
-"""The page that drops a live copy, because the source's leader does not know what has changed since."""
+"""This special page makes the new group drop its partial copy of a shard. It is sent when the old group's leader no longer
+knows which keys have changed since they were copied."""
 
 
 class Action(Enum):
-    """What the controller must do next for a copy."""
+    """An action is what the controller must do next to copy a shard from its old group (the source) to its new one (the
+    target)."""
 
     PROBE = auto()
-    """Ask the target for the position."""
+    """Ask the shard's new group how much of the shard it has already, which is the position at which the copy continues."""
     MEASURE = auto()
-    """Ask the source how large the shard is."""
+    """Ask the shard's old group how large the shard is, to decide whether to copy it while it is still served."""
     NOTE = auto()
-    """Let the source track the keys that change."""
+    """Tell the shard's old group to track which keys change, so that these can be sent again during the copy."""
     COPY_LIVE = auto()
-    """Send pages of the served shard, until there are no more or a NOTE is due."""
+    """Send pages of the shard while its old group still serves it, until none are left or it is time to repeat NOTE."""
     RESERVE = auto()
-    """Wait for room in the `FreezeLimit`. The copy keeps that room while `holds_room` says so."""
+    """Wait until the limit on frozen bytes (`FreezeLimit`) allows this shard to be frozen, and reserve its share. The copy
+    keeps that share while `holds_room` is true."""
     CATCH_UP = auto()
-    """Send at most `URGENT_PAGES` of the served shard, while other shards give way."""
+    """Send the latest writes just before the shard is frozen, in at most `URGENT_PAGES` pages. The copies of other shards
+    wait meanwhile."""
     RECHECK = auto()
-    """Probe again: the target may have gone down during the wait."""
+    """Ask the shard's new group for its position again before the freeze, because it may have gone down while the copy
+    waited."""
     FREEZE = auto()
-    """Let the source stop serving the shard."""
+    """Tell the shard's old group to stop serving the shard, so that its contents no longer change."""
     COPY_FROZEN = auto()
-    """Send the remaining pages."""
+    """Send the pages of the frozen shard that its new group still lacks."""
     INSTALL = auto()
-    """Let the target compare its copy with the source's summary, and serve it."""
+    """Tell the shard's new group to compare its copy with the old group's summary of the shard, and to serve it if they
+    match."""
     RESTART = auto()
-    """The target has dropped a wrong copy. Wait for `pause_s`, and probe again."""
+    """Begin the copy again, because the new group has dropped a copy that did not match. Wait for `pause_s`, and then ask
+    that group for its position."""
     DONE = auto()
+    """Nothing is left to do, because the shard's new group serves it."""
 
 
 class Phase(StrEnum):
-    """What `shardkv ctrl status` shows. Clients wait only while a shard is frozen."""
+    """The phase tells an operator in `shardkv ctrl status` how far the move of a shard is. Clients wait only in the phase
+    FROZEN."""
 
     NEW = "new"
-    """Not shown, because the shard's size is not known yet."""
+    """The move has begun, but the shard's size is not known yet. The status does not list a shard in this phase."""
     WAITING = "waiting"
     COPYING = "copying"
     CATCHING_UP = "catching up"
@@ -128,8 +149,14 @@ class Phase(StrEnum):
 
 
 class CopyProgress:
-    """One shard's copy, as the controller that moves it knows it. Only its events change its fields. `has_clients`: whether
-    anybody waits for the source. `fell_back` gets the `fallback`, once. `now` is in seconds of any one clock."""
+    """This state machine tracks the copy of one shard from its old group (the source) to its new one (the target). The
+    caller does what `action` says, and reports the result to the matching method, such as `probed`. Only those methods
+    change the fields.
+
+    `page_bytes` is the most that one call copies, and `level` is the cluster's feature level. `has_clients` says whether
+    clients use the source; if not, the shard is frozen at once. `fell_back(reason)` is called at most once, if a large
+    shard has to be frozen for its copy. Each `now` is in seconds of the same clock.
+    """
 
     def __init__(self, page_bytes: int, level: int, fell_back: Callable[[str], None], *, has_clients: bool) -> None:
         self._page_bytes = page_bytes
@@ -137,41 +164,53 @@ class CopyProgress:
         self._has_clients = has_clients
         self._can_be_live = has_clients and level >= features.LIVE_MOVES
         self.action = Action.PROBE
+        """This is what the controller must do next for this shard."""
         self.position = b""
+        """The shard's new group has received the shard up to this position, as it last reported. It is empty at the
+        start."""
         self.summary = EMPTY_SUMMARY
-        """The source's reply to the freeze."""
+        """This describes the frozen shard, as its old group replied to the freeze. The new group checks its copy against
+        it."""
         self.refusals = 0
-        """How many copies the target has refused to install."""
+        """This counts the copies of this shard that its new group has refused to install."""
         self._found_frozen = False
-        """Another controller had frozen the shard before it was measured."""
+        """This is true if the shard was already frozen when its size was asked for, because another controller had begun
+        the move."""
 
         # The live copy.
         self.rows_first = False
-        """The last page had no new rows. If a patch and a row are too large for one page, they take turns."""
+        """This is true if the last page had only patches (keys that are sent again) and no new rows. The next page then
+        begins with rows, so that rows and patches take turns if one page cannot hold both."""
         self._planned = 0
-        """The bytes of all pages, by the size at the start of the live copy. 0 if the copy is not live."""
+        """This estimates the bytes of all pages of the shard, from its size when it began to be copied while served. It is
+        0 if no such live copy has begun."""
         self._sent = 0
+        """This counts the bytes that were sent while the shard was still served. If it grows far beyond `_planned`, the
+        shard is frozen."""
         self._losses = 0
         self._caught_up = False
-        """The last page had everything that the source had when it was read."""
+        """This is true if the last page brought the new group up to date with everything that the old group had when that
+        page was read."""
         self._held_up = False
         self._note_at = -inf
-        """When the next NOTE is due."""
+        """At this time, the shard's old group must be told again to track the changed keys (NOTE)."""
 
         # What operators see.
         self.phase = Phase.NEW
         self.size = 0
-        """The bytes of the shard's keys and values."""
+        """This is the size of the shard's keys and values in bytes, as far as it is known."""
         self.copied = 0
         self.fallback = ""
-        """Why the shard is copied while it is frozen, although it is large."""
+        """This says why the shard has to be frozen for its copy, although it is large. It is empty if that has not
+        happened."""
         self.trouble = ""
-        """Why the target has refused the last copy."""
+        """This is the reason that the shard's new group gave when it last refused to install a copy."""
 
     # --- the events of the table -------------------------------------------------------------------------------------
 
     def probed(self, position: bytes) -> None:
-        """The target has said where the copy continues."""
+        """Report that the shard's new group has named the `position` at which the copy continues, and choose the next
+        action."""
         self._ends(Action.PROBE, Action.RECHECK, Action.INSTALL, Action.RESTART)
         self.position = position
         if self.action is Action.PROBE and self._has_clients:
@@ -182,7 +221,9 @@ class CopyProgress:
             self.action = self._next_frozen()
 
     def measured(self, status: ShardStatus | None, now: float) -> None:
-        """The source has described the shard. If it could not, the shard counts as large."""
+        """Report the shard's size and state, as its old group has described them. If `status` is None, the shard counts as
+        large. A large shard is next copied while it is served, if that is possible; otherwise it waits for its turn to be
+        frozen."""
         self._ends(Action.MEASURE)
         self.phase, self.size = Phase.WAITING, FROZEN_BYTES if status is None else status.size
         self._found_frozen = status is not None and status.state == "frozen"
@@ -191,7 +232,8 @@ class CopyProgress:
         self.action = self._next_live(now) if live else Action.RESERVE
 
     def noted(self, rows: int, size: int, now: float) -> None:
-        """The source tracks the changes of the shard, which has so many keys and bytes."""
+        """Report that the shard's old group now tracks which keys change, and that the shard has `rows` keys and `size`
+        bytes. Next the shard is copied while it is served, unless it turns out to fit into one page."""
         self._ends(Action.NOTE)
         self.size, self._note_at = size, now + NOTE_EVERY_S
         if not self.position and fits_a_page(rows, size, self._page_bytes):
@@ -203,7 +245,8 @@ class CopyProgress:
         self.action = Action.COPY_LIVE
 
     def pages_ended(self, now: float) -> None:
-        """The last page that was read is sent, or the target is at another position."""
+        """Report that a run of pages has ended, and choose the next action. A run ends when the last page that was read is
+        sent, or when the shard's new group replies with another position than expected."""
         self._ends(Action.COPY_LIVE, Action.CATCH_UP, Action.COPY_FROZEN)
         if self.action is Action.COPY_FROZEN:
             self.action = self._next_frozen()
@@ -213,13 +256,16 @@ class CopyProgress:
             self.action = self._next_live(now)
 
     def no_room(self, now: float) -> None:
-        """`room_timeout_s` has passed. The pages that this wait makes necessary do not count towards a fallback."""
+        """Report that the shard has waited `room_timeout_s` for its turn to be frozen, and has not got it. The copy goes
+        back to sending the writes that came meanwhile. Its count of sent bytes is lowered, so that these extra pages do not
+        make it give up and freeze the shard early."""
         self._ends(Action.RESERVE)
         self._sent, self._caught_up = min(self._sent, self._planned), False
         self.action = self._next_live(now)
 
     def reserved(self, *, waited: bool) -> None:
-        """The shard may be frozen now."""
+        """Report that the limit on frozen bytes now allows this shard to be frozen, and choose the next action. `waited`
+        says whether the shard had to wait for that; its new group is then contacted once more before the freeze."""
         self._ends(Action.RESERVE)
         if self._caught_up and is_live_position(self.position):
             self.action, self._caught_up = Action.CATCH_UP, False
@@ -227,7 +273,8 @@ class CopyProgress:
             self.action = Action.RECHECK if waited else Action.FREEZE
 
     def frozen(self, summary: Summary) -> None:
-        """The source no longer serves the shard."""
+        """Report that the shard's old group has stopped serving it, and has replied with this `summary` of its contents.
+        Next the remaining pages are copied, or the shard is installed if there are none."""
         self._ends(Action.FREEZE)
         if not self.position and summary.size > FROZEN_BYTES and self._can_be_live:
             self._fall_back("it was frozen before its copy began")
@@ -235,7 +282,8 @@ class CopyProgress:
         self.action = self._next_frozen()
 
     def refused(self, why: str) -> None:
-        """The target has not installed the copy."""
+        """Report that the shard's new group has refused to install its copy, for the reason `why`. The copy then starts
+        again."""
         self._ends(Action.INSTALL)
         if self._can_be_live:
             self._fall_back("its first copy differs from the source")
@@ -243,7 +291,8 @@ class CopyProgress:
         self.action, self.copied, self.trouble = Action.RESTART, 0, why
 
     def installed(self) -> None:
-        """The target serves the shard. `status` also counts a shard that has left its source without a copy in this way."""
+        """Report that the shard's new group serves it, which ends the copy. This is also called for a shard that needed no
+        copy because it gets no new owner, so that the status counts it as moved."""
         self.action, self.phase, self.copied = Action.DONE, Phase.MOVED, self.size
 
     def _ends(self, *actions: Action) -> None:
@@ -266,18 +315,20 @@ class CopyProgress:
     # --- the events of one page --------------------------------------------------------------------------------------
 
     def page_read(self, page: ShardPage) -> None:
-        """The source has given a page. The one before it may still be on its way."""
+        """Report that a page was read from the shard's old group, which decides whether the next page begins with rows or
+        patches. The previous page may still be on its way to the new group."""
         if page.patches is not None and page is not START_AGAIN:
             self.rows_first = not page.entries
 
     def page_waited(self) -> None:
-        """The next page has waited long for a frozen shard. It says nothing about the copy's speed, so it hardly counts."""
+        """Report that the next page had to wait long because another shard was frozen. That delay says nothing about the
+        speed of this copy, so the page hardly counts towards the limit at which the copy gives up and freezes its shard."""
         self._held_up = True
 
     def page_sent(self, page: ShardPage, position: bytes, staged: int | None, full_bytes: int) -> None:
-        """After this page the target is at `position`. It has `staged` bytes, if it has said so. `full_bytes` is the size of
-        a full page."""
-        taken = position == page.last  # perhaps by an earlier try, whose reply was lost
+        """Report that `page` was sent, and that the shard's new group is now at `position`. `staged` is the number of bytes
+        that the group has received so far, or None if it did not say. `full_bytes` is the current size of a full page."""
+        taken = position == page.last  # the target has this page, perhaps from a try whose reply was lost
         self.position = position
         if staged is not None:
             self.copied = staged
@@ -299,7 +350,7 @@ class CopyProgress:
         if self.action is Action.COPY_FROZEN:
             return
         size = bytes_of(page)
-        if page.more and not page.entries:  # it was full, perhaps of short patches for large rows
+        if page.more and not page.entries:  # the page was full, perhaps of short patches for large rows
             size = max(size, full_bytes // 2)
         self._sent += 1 if self._held_up else size
         self._caught_up = not page.more
@@ -310,7 +361,8 @@ class CopyProgress:
     # --- how to do an action -----------------------------------------------------------------------------------------
 
     def reads_on(self, page: ShardPage, count: int, asked_at: float) -> bool:
-        """Whether the action goes on after this page, the last of `count`, for which the source was asked at `asked_at`."""
+        """Return whether the current action should read another page after `page`. `count` is the number of pages that the
+        action has read so far, and `asked_at` is the time at which `page` was requested."""
         if self.action is Action.COPY_FROZEN:
             return page.more
         if self.action is Action.CATCH_UP and count >= URGENT_PAGES:
@@ -319,37 +371,45 @@ class CopyProgress:
 
     @property
     def began_live(self) -> bool:
-        """Whether this controller has begun to copy the shard while it was served."""
+        """Return whether this controller has begun to copy the shard while its old group still served it."""
         return self._planned > 0
 
     @property
     def is_throttled(self) -> bool:
-        """Whether the live copy can afford to leave half of the time to clients."""
+        """Return whether the copy of a served shard should pause between pages, to leave half of a busy group's time to
+        clients. It stops pausing once it has sent the shard's initial size or had to start again, because it must then
+        catch up."""
         return self._sent < self._planned and not self._losses
 
     @property
     def room_bytes(self) -> int:
-        """What the shard counts for in the `FreezeLimit`."""
+        """Return how many bytes to reserve in the limit on frozen bytes before this shard is frozen. That is the shard's
+        size, or less if most of it is copied already."""
         return min(self.size, LAST_PAGE_BYTES) if self._caught_up else self.size
 
     @property
     def room_timeout_s(self) -> float:
-        """How long to wait for room. A live copy must catch up in between, or the source's notes would overflow."""
+        """Return how many seconds the shard may wait for its turn to be frozen. A copy that has caught up waits only
+        briefly, and then sends the new writes, or the old group's list of changed keys would overflow. Any other copy waits
+        without limit."""
         return NOTE_EVERY_S if self._caught_up else inf
 
     @property
     def waits_for_room(self) -> bool:
-        """Not if another controller has frozen the shard: its clients wait already."""
+        """Return whether the shard must respect the limit on frozen bytes. A shard that another controller has already
+        frozen goes ahead at once, because its clients are waiting."""
         return not (self._found_frozen or is_frozen_position(self.position))
 
     @property
     def holds_room(self) -> bool:
-        """Whether the copy keeps the room that it has reserved."""
+        """Return whether the shard still needs its reservation in the limit on frozen bytes. It does from just before its
+        freeze until its new group serves it."""
         return self.action in (Action.CATCH_UP, Action.RECHECK, Action.FREEZE) or self.phase is Phase.FROZEN
 
     @property
     def pause_s(self) -> float:
-        """The pause before a new copy. If several were refused, the source may be damaged, so it grows each time."""
+        """Return how many seconds to wait before copying the shard again after its new group refused a copy. The first
+        retry is immediate. After that the pause doubles each time, because the old group's data may be damaged."""
         if self.refusals < COPIES_AT_ONCE:
             return 0.0
         first, longest = COPY_PAUSE_S
@@ -357,15 +417,17 @@ class CopyProgress:
 
 
 def bytes_of(page: ShardPage) -> int:
-    """The size of a page, with its patches."""
+    """Return the size in bytes of one page of a shard's copy: its rows, plus its patches for keys that changed after they
+    were sent."""
     return len(page.entries) + len(page.patches or b"")
 
 
 def page_bytes_of(rows: int, size: int) -> int:
-    """About how many bytes the pages of a shard have together."""
+    """Estimate how many bytes it takes to send a whole shard that has `rows` keys, and `size` bytes of keys and values."""
     return size + rows * _ROW_BYTES
 
 
 def fits_a_page(rows: int, size: int, page_bytes: int) -> bool:
-    """Whether a shard is so small that a live copy would not shorten its pause."""
+    """Return whether a shard with `rows` keys and `size` bytes can be sent in one page of `page_bytes`. Such a shard is
+    simply frozen for its move, because copying it beforehand would not shorten its clients' wait."""
     return rows <= MAX_COPY_ROWS and page_bytes_of(rows, size) <= page_bytes

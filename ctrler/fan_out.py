@@ -1,4 +1,5 @@
-"""Do the same for several groups or shards. The functions differ in how many run at a time, and in what an error does."""
+"""These helpers do the same work for several groups or shards concurrently. They differ in how many run at a time, and in
+what happens after an error."""
 
 from __future__ import annotations
 
@@ -13,11 +14,13 @@ from shardkv.errors import Refused, Unavailable
 T = TypeVar("T")
 
 BATCHES_MAX = 16
-"""See `in_batches`."""
+"""`in_batches` splits its groups into at most this many batches, which run one after another. So its total time does not
+grow with the number of groups."""
 
 
 async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Do something with all items at the same time. `work` handles the errors that it expects."""
+    """Run `work(item)` for all items concurrently, and wait until all have ended. `work` must handle the errors that it
+    expects: any exception cancels the others, and is raised in an exception group."""
     async with trio.open_nursery() as nursery:
         for item in items:
             nursery.start_soon(work, item)
@@ -28,8 +31,8 @@ async def until_error(
     expected: tuple[type[Exception], ...],
     scope: trio.CancelScope | None = None,
 ) -> None:
-    """Run all tasks at the same time. The first `expected` error cancels the others, and is raised without a group. To end
-    all tasks without an error, cancel `scope`."""
+    """Run all tasks concurrently, until all have ended or one raises an `expected` error. That error cancels the other
+    tasks, and is raised by itself, not in an exception group. To end all tasks early without an error, cancel `scope`."""
     errors: list[Exception] = []
     running = scope or trio.CancelScope()
 
@@ -47,7 +50,8 @@ async def until_error(
 
 
 async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Do something with all groups at the same time. At the end, raise `Refused` for those that refuse or are silent."""
+    """Run `work(group)` for all groups concurrently, and let each run to its end. If any raised `Refused` or `Unavailable`,
+    then raise one `Refused` that lists all their messages."""
     problems: list[str] = []
 
     async def work_on(group: T) -> None:
@@ -62,8 +66,9 @@ async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]])
 
 
 async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Do something with each group, in at most `BATCHES_MAX` turns: with few groups one after another, with many several at a
-    time. If it fails, the turn is finished, and the error of its first group is raised."""
+    """Run `work(group)` for each group, in at most `BATCHES_MAX` batches. With few groups, they run one after another; with
+    many, the groups of a batch run concurrently. After an error, the current batch runs to its end, no other begins, and
+    the error of the earliest failed group is raised."""
     errors: dict[int, Exception] = {}
 
     async def work_on(index: int) -> None:

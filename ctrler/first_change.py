@@ -1,11 +1,13 @@
-"""Controllers without a configuration must not make a first one if the cluster has had one: they would create empty shards,
-and existing keys would look missing.
+"""This module keeps controllers that have lost their data from treating the cluster as new. If they made a first
+configuration, they would create empty shards, and all existing keys would look missing.
 
-They know of the groups that are to join, and of those whose peers call them (`shardkv.peer.standing`). But all of
-these may be down. So they also know of themselves what is *due* instead of a first change:
+So before the first change, the controllers check that no group has held shards. They know the groups that are to join, and
+the groups whose peers call them (`shardkv.peer.standing`). But all of those may be down. So the controllers also know from
+their own state when something else must come instead of a first change:
 
-* A rebuild, if `shardkv ctrl renew` has made them. Their incarnations say so, which needs no new setting and no level.
-* A restore, if one has begun. From level 6 on it first writes the record `restoring`:
+* A rebuild must come if `shardkv ctrl renew` has created them. That command marks them by special incarnations (the
+  generation numbers of their disks), which needs no new setting and no feature level.
+* A restore must be finished if one has begun. From level 6 on, a restore first writes the record `restoring`:
   `[2, text that names the backup, the groups that get its shards]`.
 """
 
@@ -29,38 +31,50 @@ from shardkv.replies import ShardStatus, statuses_of
 REBUILD_ADVICE = (
     "these controllers are new, and a first configuration would hide its keys, so run `shardkv ctrl rebuild`"
 )
+"""This text ends the refusal of a first configuration if some group has held shards before. It tells the operator to
+rebuild."""
 UNLESS_COPYING = "if `shardkv up --from FOLDER` is filling this cluster, let it finish, or run it again if it has ended"
-"""A group that is being filled from a folder looks like one whose controllers were lost, so the advice names both cases."""
+"""This advice comes first in the refusal of a first configuration. A group that `shardkv up --from` is filling looks like a
+group whose controllers were lost, so the refusal must name both cases."""
 CATCH_UP_S = 2.0
+"""If a peer shows only some of the shards that the first configuration gives its group, it may merely lag behind. It gets
+this many seconds to show them all, before the group counts as used by an earlier configuration."""
 
 RESTORING = "restoring"
 PENDING_WORK_TEXT = {
     "rebuild": "these controllers were renewed, and a first configuration would hide all keys: run `shardkv ctrl rebuild`",
     "restore": "the restore of this cluster is not finished: run `shardkv restore` again with the same backup",
 }
+"""This maps the work that controllers without a configuration wait for, "rebuild" or "restore", to the message that tells
+an operator what to run."""
 
 _STEP = 1 << 32
 _RENEWED = 0x72656E77
-"""The remainder of a renewed controller's incarnation. Others are random: one of four billion has it by chance."""
+"""`shardkv ctrl renew` marks the controllers that it creates: their incarnation (disk generation number) leaves this
+remainder when divided by 2**32. Other incarnations are random, so only one in four billion has the mark by chance."""
 
 
 def renewed_incarnation(least: int) -> int:
-    """The first incarnation from `least` on that says that its controller was renewed."""
+    """Return the smallest incarnation (disk generation number) from `least` on that marks a controller as created by
+    `shardkv ctrl renew`. Such a controller waits for a rebuild, and makes no first configuration."""
     return least + (_RENEWED - least) % _STEP
 
 
 def is_renewed(incarnation: int) -> bool:
-    """Whether it is from `renewed_incarnation`."""
+    """Return whether this incarnation (disk generation number) marks a controller that `shardkv ctrl renew` created, to
+    replace lost ones."""
     return incarnation % _STEP == _RENEWED
 
 
 def pack_restoring(source: str, gids: Collection[int]) -> bytes:
-    """The value of `restoring`."""
+    """Encode the record `restoring`, which says that a restore has begun. `source` names the backup, and `gids` are the
+    groups that get its shards."""
     return dumps([FORMAT, source, sorted(gids)])
 
 
 def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
-    """The inverse of `pack_restoring`; "" and no groups for a missing record. Raises `CodecError`."""
+    """Decode the record `restoring` into the name of the backup that is being restored, and the groups that get its shards.
+    None stands for a missing record, and gives "" and no groups. Raises `CodecError` if the value is malformed."""
     source, gids = ("", []) if value is None else unpack_record(value, 2)
     if type(source) is not str or any(type(gid) is not int for gid in array(gids)):
         raise CodecError(f"not the name of a backup and its groups: {shown([source, gids])}")
@@ -68,7 +82,11 @@ def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
 
 
 def pending_work(renewed: bool, epoch: int, restoring: bytes | None) -> str:
-    """What controllers without a configuration wait for: a key of `PENDING_WORK_TEXT`, or "" if the cluster is new."""
+    """Return what controllers without a configuration must wait for, instead of making a first one.
+
+    That is "restore" if the record `restoring` exists. It is "rebuild" if `shardkv ctrl renew` created them (`renewed`), or
+    if a rebuild has begun and raised their `epoch` above 0. Otherwise the cluster is new, and the result is "".
+    """
     return "restore" if restoring is not None else "rebuild" if renewed or epoch else ""
 
 
@@ -77,14 +95,19 @@ def _held(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:
 
 
 def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], num: int) -> bool:
-    """Whether a group with these shards was in another configuration than the first one, `num`, which gives it these.
-    They may all be there already: `up --from` installs them first."""
+    """Return whether a group's shards, `rows`, show that it belonged to another configuration than the first one that is
+    planned now. That one has the number `num`, and gives the group the shards `given`.
+
+    The result is False if the group holds no shards. It is also False if it serves exactly the given shards under that
+    number, because `shardkv up --from` installs them beforehand.
+    """
     held = _held(rows)
     return bool(held) and held != {(shard, "serving", num) for shard in given}
 
 
 async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
-    """As any of its peers has them. Absent ones may be left out. Raises `Unavailable`."""
+    """Ask any peer of the group for the states of its shards. Shards that it does not have may be left out, and an error
+    reply gives an empty list. Raises `Unavailable` if no peer answers."""
     reply = await held_shards(group, deadline_s, deadline_s / 4)
     return statuses_of(reply) if reply.code is Code.OK else []
 
@@ -97,10 +120,13 @@ async def _is_unused(
     *,
     reported_used: bool = False,
 ) -> bool:
-    """`rows` are the group's first answer. `reported_used`: a peer has said that the group has had shards.
+    """Return whether `group` may be in the first configuration, `config`, because it holds no shards of any other one.
+    `rows` are the shards in the group's first answer. `reported_used` says that one of its peers has reported that the
+    group has held shards.
 
-    The peer that answers may be behind, and have only some of the shards that `up --from` has just installed, or none.
-    It gets `CATCH_UP_S` to show them all."""
+    The peer that answered may lag, and show only some or none of the shards that `shardkv up --from` has just installed. So
+    it gets `CATCH_UP_S` to show them all.
+    """
     given = config.shards_of(group.gid)
     if not was_in_another_config(rows, given, config.num) and (not reported_used or any(row.num for row in rows)):
         return True
@@ -116,8 +142,12 @@ async def _is_unused(
 async def require_unused_groups(
     config: ShardConfig, groups: Sequence[ShardGroup], used_groups: Collection[int]
 ) -> None:
-    """Before the first change is posted. `groups` are to join, and `used_groups` have said that they have had shards. Raises
-    `Refused`. Silent groups are left to `wait_for_groups`."""
+    """Raise `Refused` if the cluster's first configuration, `config`, would hide existing data, because some group holds
+    shards of an earlier one. Call this before the first change is stored.
+
+    `groups` are clients of the groups that are to join. `used_groups` are the groups whose peers have reported that they
+    held shards. A joining group that does not answer passes here, and `wait_for_groups` checks it later.
+    """
     old = set(used_groups) - config.groups.keys()
 
     async def ask(group: ShardGroup) -> None:
@@ -133,8 +163,12 @@ async def require_unused_groups(
 
 
 async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
-    """Before the first change installs anything: wait until each of its groups has shown that it has no past. Raises
-    `UnexpectedReply` if one has, or is being filled, and `Unavailable` after a while."""
+    """Wait until each group of the first configuration has shown that it holds no shards of an earlier one. Call this
+    before the first change creates any shard. `report` gets the group that is being waited for, for the status.
+
+    Raises `UnexpectedReply` if a group holds such shards, or an unfinished copy. Raises `Unavailable` if a group does not
+    answer within a few seconds.
+    """
 
     async def wait_for(group: ShardGroup) -> None:
         for shard in config.shards_of(group.gid)[:1]:

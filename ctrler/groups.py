@@ -1,7 +1,6 @@
-"""A group as the controllers call it: the protocol `ShardGroup`, and its implementations.
-
-`shardkv.ctrler.directory` chooses among them.
-"""
+"""The controllers call a shard group through the interface `ShardGroup`. This module defines it, with wrappers that add to
+the commands, and with stand-ins for groups that cannot be called. `shardkv.ctrler.directory` chooses the right one for each
+group."""
 
 from __future__ import annotations
 
@@ -32,38 +31,47 @@ from shardkv.replies import OK_FIELDS, Reply, decode_reply, statuses_of
 from shardkv.shell import command
 
 ANSWER_S = 1.0
-"""How long the first try waits for a group's answer. After this the controller checks the change, and tries again."""
+"""The controller waits this many seconds for a group's answer at the first try. Then it checks that the change still runs,
+and tries again."""
 ANSWER_MAX_S = 8.0
-"""The time doubles with each try, up to this, so that a slow group can finish its work."""
+"""The timeout of a call to a group doubles with each try, up to this many seconds, so that a slow group can finish its
+work."""
 
 _BRING_SHARDS = prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
 _DELETE = prefixes(lambda kind: kind.cls is DeleteShard)
 
 
 class ShardGroup(Protocol):
-    """A client of one group. `shardkv.client.group_caller.GroupCaller` is one."""
+    """This is the interface through which the controllers call one shard group. `shardkv.client.group_caller.GroupCaller`
+    implements it over the network."""
 
     gid: int
     wrong_servers: dict[str, str]
+    """This maps each address at which a server of another group or cluster has answered to a description of that
+    mismatch."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Where its peers listen."""
+        """Return the addresses at which the group's peers listen, as far as this client knows them."""
         ...
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """See `GroupCaller.call`."""
+        """Call `method` with `args` at the group, and return the undecoded reply. Each try waits `attempt_s` seconds for
+        one peer. Raises `Unavailable` after `deadline_s` seconds; None means no deadline."""
         ...
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """See `GroupCaller.command`."""
+        """Commit an encoded command, such as a freeze, through the group's Raft log, and return the undecoded reply. Each
+        try waits `attempt_s` seconds for one peer. Raises `Unavailable` after `deadline_s` seconds; None means no
+        deadline."""
         ...
 
 
 async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) -> Reply:
-    """A group's reply to STATUS, without its absent shards if the peer can leave them out. Raises `Unavailable`."""
+    """Ask any peer of the group for the states of its shards, and return its reply to STATUS. The peer leaves out the
+    shards that it does not have, unless it runs an earlier release. Raises `Unavailable` if no peer answers."""
     ask = partial(group.call, Method.STATUS, deadline_s=deadline_s, attempt_s=attempt_s)
     reply = decode_reply(await ask([True]), OK_FIELDS[Method.STATUS])
     if reply.code is Code.BAD_REQUEST:  # it runs an earlier release
@@ -72,15 +80,16 @@ async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) ->
 
 
 async def shards_in_state(group: ShardGroup, state: str, num: int) -> set[int]:
-    """The shards that change `num` has put into this state, as any peer of the group has them. Raises `Unavailable`,
-    `CodecError`."""
+    """Ask any peer of the group which shards change `num` has put into this `state`, such as "serving" or "frozen". The
+    peer may lag behind its leader. Raises `Unavailable` if no peer answers, and `CodecError` if the reply is malformed."""
     reply = decode_reply(await group.call(Method.STATUS, [], deadline_s=ANSWER_S), OK_FIELDS[Method.STATUS])
     rows = statuses_of(reply) if reply.code is Code.OK else []
     return {row.shard for row in rows if (row.state, row.num) == (state, num)}
 
 
 class GroupInEpoch:
-    """A `ShardGroup` whose commands name the epoch of their controllers."""
+    """This wraps the client of a group, and adds the controllers' epoch (their generation number) to each command. A group
+    refuses commands of a lower epoch than it has seen, which shuts out the old controllers after a rebuild."""
 
     def __init__(self, group: ShardGroup, epoch: int) -> None:
         self._group = group
@@ -90,22 +99,24 @@ class GroupInEpoch:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Those of the group's client, which learns more of them."""
+        """Return the addresses of the group's peers as the wrapped client knows them now. It may learn more of them over
+        time."""
         return self._group.addresses
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """See `ShardGroup`."""
+        """Pass a call to the wrapped client unchanged, and return the group's reply. Only commands carry the epoch."""
         return await self._group.call(method, args, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """See `ShardGroup`."""
+        """Add the controllers' epoch to an encoded command, commit it in the group, and return the group's reply."""
         return await self._group.command(in_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s)
 
 
 class NoIdentity(Refused):
-    """A group has not taken an identity. `body` is its reply."""
+    """This is raised if a group refuses the command that gives it its identity, the random number that tells it from other
+    groups with the same group number. `body` is the group's reply."""
 
     def __init__(self, why: str, body: list[Any]) -> None:
         super().__init__(why)
@@ -113,8 +124,12 @@ class NoIdentity(Refused):
 
 
 class GroupWithIdentity(GroupInEpoch):
-    """A `ShardGroup` that gets shards only under its identity. If that is 0, `identify(deadline_s, attempt_s)` gives it one
-    first."""
+    """This wraps the client of a group, and adds the group's identity to the commands that copy, install or delete a shard.
+    Another group that was started with the same number has another identity, so it refuses them.
+
+    If `identity` is 0, the group has none yet. Then `identify(deadline_s, attempt_s)` is called to give it one, before it
+    gets its first shard.
+    """
 
     def __init__(
         self, group: ShardGroup, epoch: int, identity: int, identify: Callable[[float | None, float], Awaitable[int]]
@@ -125,7 +140,9 @@ class GroupWithIdentity(GroupInEpoch):
         self._turn = trio.Lock()
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """See `ShardGroup`. If the group takes no identity, for example because its level is behind, that is the reply."""
+        """Commit an encoded command in the group, and return the reply. A command that copies, installs or deletes a shard
+        gets the group's identity added. If the group first needs an identity and refuses to take one, for example because
+        its feature level is too low, that refusal is returned as the reply."""
         if command.startswith(_BRING_SHARDS):
             try:
                 command = for_group(self._identity or await self._obtain_identity(deadline_s, attempt_s), command)
@@ -136,7 +153,8 @@ class GroupWithIdentity(GroupInEpoch):
         return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def _obtain_identity(self, deadline_s: float | None, attempt_s: float) -> int:
-        """Many shards begin to move at once, and one of them asks for all."""
+        """Give the group an identity, and return it. Many shards begin to move at once, so one task asks the group while
+        the others wait for its result. Raises `Unavailable` if that takes too long."""
         with trio.move_on_after(inf if deadline_s is None else deadline_s) as waiting:
             async with self._turn:
                 waiting.deadline = inf
@@ -146,8 +164,8 @@ class GroupWithIdentity(GroupInEpoch):
 
 
 class UnreachableGroup:
-    """A group whose addresses are not known. It behaves like a silent one. A cluster that was restored from a backup
-    begins with such groups."""
+    """This stands in for the client of a group whose addresses are not known. Every call times out, as if the group were
+    down. A cluster that was restored from a backup begins with such groups."""
 
     addresses: tuple[str, ...] = ()
 
@@ -158,17 +176,19 @@ class UnreachableGroup:
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """Wait until the deadline, then raise `Unavailable`."""
+        """Send nothing, because no address is known: wait until the deadline, and then raise `Unavailable`."""
         await trio.sleep(float("inf") if deadline_s is None else deadline_s)
         raise Unavailable(f"the addresses of group {self.gid} are not known")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """As `call`."""
+        """Send no command, because no address is known: wait until the deadline, and then raise `Unavailable`."""
         return await self.call(Method.MOVE, [command], deadline_s=deadline_s)
 
 
 class RetiredGroup:
-    """Answers for a retired group, which is never called. So a cancelled change and the cleanup end without it."""
+    """This stands in for the client of a retired group, one that is given up forever. It answers locally and sends nothing,
+    so that a cancelled change and the cleanup can end without the group. `arrived` has the moves into retired groups that
+    had finished, as pairs of a shard and the number of its change."""
 
     addresses: tuple[str, ...] = ()
 
@@ -180,12 +200,14 @@ class RetiredGroup:
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """Refuse."""
+        """Return a refusal without calling anybody. It says that the group is given up, and how to recover its shards."""
         await trio.lowlevel.checkpoint()
         return error(Code.REFUSED, f"it is given up: `{command('shardkv recover', self.gid)}` brings its shards back")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Agree to the commands that end a move, and refuse the others."""
+        """Answer a command in place of the retired group. The commands that end a move (delete, keep and revoke) succeed,
+        and all others are refused. As an exception, a delete gets the reply INSTALLED if that move had finished, so that
+        the shard does not return to its old group."""
         refusal = await self.call(Method.MOVE, [], deadline_s=deadline_s)
         match decode_command(command):
             case DeleteShard(shard, num) if (shard, num) in self._arrived:

@@ -1,16 +1,21 @@
-"""Which group bears a number. Anybody with the cluster's files can start an empty group with the number of a living one.
+"""This module helps the controllers to tell apart two groups that have the same group number. That can happen because
+anybody with the cluster's files can start an empty group with the number of a running one.
 
-From level 6 on a group has an *identity*: a random number in its state. The controllers keep it with the group's addresses.
+From feature level 6 on, a group has an *identity*: a random number in its state. The controllers store it with the group's
+addresses.
 
-* A group gets it before its first shard. One that is older gets it at the upgrade, if it holds the shards that the
-  configuration gives it. It keeps the first one for ever, so this can be repeated, also by rebuilt controllers.
-* New addresses of a member count only if a peer at one of them shows its identity. If it has none yet, as just after its
-  join, the group at the known addresses is given one first. Until then a twin that reports can still become the joining
-  group, if that is silent or has fewer peers. Neither has keys yet, and only one gets the identity.
-* The commands that bring a shard name the identity, so another group at the same addresses refuses them. So does the
-  one that withdraws a shard: the "I do not have it" of an empty group would let the source serve an old copy.
+* A group gets its identity before its first shard. An older group gets one at the upgrade, if it holds the shards that the
+  configuration gives it. A group keeps its first identity forever, so the step can be repeated, also by rebuilt controllers.
+* New addresses of a member are accepted only if a peer at one of them shows the member's identity. If the member has none
+  yet, as just after its join, the group at the known addresses is given one first. Until then, a second group that reports
+  under this number can still take the joining group's place, if that one does not answer or has fewer peers. This is safe,
+  because neither has keys yet, and only one gets the identity.
+* The commands that copy and install a shard name the identity, so another group at the same addresses refuses them. The
+  command that withdraws a shard after a cancel names it too. Otherwise an empty group could answer "I do not have it", and
+  the shard's old group would serve an outdated copy.
 
-**The rule**: an identity binds a number while its group is a member. After that a new group may join with this number.
+**The rule**: an identity reserves a group number only while its group is a member. After the group has left, a new group may
+join with the same number.
 """
 
 from __future__ import annotations
@@ -28,7 +33,8 @@ from shardkv.protocol import Method
 
 
 async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
-    """Whether one of these peers has the identity. One that is silent, or still empty, has not."""
+    """Ask these peers concurrently, and return whether any of them has this `identity`, the random number that marks one
+    particular group. A peer that does not answer, or that has no identity yet, does not count."""
     matching = []
 
     async def ask(peer: ShardGroup) -> None:
@@ -44,7 +50,9 @@ async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
 
 
 async def identities_of(peers: Mapping[str, ShardGroup]) -> dict[str, int]:
-    """The identity that each of these peers shows, 0 if it has none. Those that do not answer are left out."""
+    """Ask each peer for its group's identity, the random number that tells groups with the same group number apart. `peers`
+    maps addresses to clients. Returns {address: identity}, with 0 for a peer that has none. Peers that do not answer are
+    left out."""
     identities = {}
 
     async def ask(address: str) -> None:

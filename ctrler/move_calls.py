@@ -1,4 +1,5 @@
-"""The calls that move one shard: each is repeated until its group answers, and its reply is decoded.
+"""This module makes the calls that move one shard from its old group (the *source*) to its new group (the *target*). It
+repeats each call until the group answers, and decodes the reply.
 
 docs/reference/protocol.md lists the commands.
 
@@ -6,10 +7,10 @@ docs/reference/protocol.md lists the commands.
 a group does not answer, the controller tries again for as long as it takes. In between it reads the change from the
 store again (`StoredChange.check`), in case another controller has finished or cancelled it.
 
-**No shard moves between levels.** The commands name the cluster's level, and a group of another one refuses them. A
-group that is behind is raised then (`shardkv.ctrler.upgrade`).
+**A shard moves only between groups of the same feature level.** The commands name the cluster's level, and a group at
+another level refuses them. If its level is lower, the controller then raises it (`shardkv.ctrler.upgrade`).
 
-**Time goes on while a shard moves.** An INSTALL has the time of the freeze plus what has passed since its reply. From
+**Keys keep ageing while their shard moves.** An INSTALL has the time of the freeze plus what has passed since its reply. From
 level 2 on, a repeated freeze replies with the present time, so it also counts while no controller was at work.
 """
 
@@ -83,32 +84,42 @@ STEPS = {
     "upgrade": remote_step("move.upgrade", "a group that is behind takes the cluster's level"),
     "keep": remote_step("move.keep", "the source of a cancelled change serves a shard again"),
 }
-"""The failpoints of each step. `_check_progress` says for which steps a silent group has consequences."""
+"""This maps each step of a shard's move to its failpoints, at which a test can crash the controller just before or after
+the call."""
 
 NOT_YET_S = 0.01
-"""The pause after a peer replied that it has not applied the freeze yet."""
+"""If a peer replies that it has not applied a shard's freeze yet, the controller waits this many seconds before it asks for
+the shard's rows again."""
 NO_SPACE_S = 0.2
-"""The pause before a group that is short of space is asked again."""
+"""If a group replies that it has too little disk space, the controller waits this many seconds before it asks again."""
 SILENCE_S = 20.0
-"""How long a copy that has begun may wait because its target does not answer or has no space. After this the change is
-cancelled, if no INSTALL was sent."""
+"""Once a shard is frozen or partly copied, its new group may be unreachable or out of space for this many seconds. After
+that the controller cancels the change, unless that group may already serve the shard."""
 
 
 class CopyRefused(Exception):
-    """The target has not installed its copy. The text says why."""
+    """This is raised if a shard's new group refuses to install the copy that it has received. The message gives the group's
+    reason."""
 
 
 class PageReply(NamedTuple):
-    """The target's reply to a page: its position, the bytes that it has if it says so, and whether it asks for a rest."""
+    """This is the reply of a shard's new group to one page of the copy."""
 
     position: bytes | None
+    """The copy continues at this position. None means that the new group already serves the shard."""
     staged: int | None
+    """This is how many bytes of the shard the new group has received so far, or None if it did not say."""
     busy: bool
+    """This is true if the new group is busy with clients, and asks the copy to pause between pages."""
 
 
 class MoveCalls:
-    """Calls the groups of one move in change `num`. `began_live()` says whether a live copy has begun. All calls raise
-    `ChangeOver`, `ChangeOutdated` and `UnexpectedReply`. A position of None means that the target serves the shard."""
+    """This class makes the calls that move one shard in change `num`, and retries each until its group answers.
+
+    Between tries it checks the change through `stored`, and `report_step` gets the step that the shard waits for.
+    `began_live()` says whether the shard has begun to be copied while served. `level` is the cluster's feature level, and
+    `now` is a clock in seconds. Every call may raise `ChangeOver`, `ChangeOutdated` or `UnexpectedReply`.
+    """
 
     def __init__(
         self,
@@ -129,38 +140,44 @@ class MoveCalls:
         self._report_step = report_step
         self._now = now
         self._frozen_at: tuple[Callable[[], float], float] | None = None
-        """If the shard has keys that expire: a clock, and what it showed at the reply to the freeze."""
+        """If the shard has keys that expire, this holds a clock and its reading when the shard was frozen. The install adds
+        the time that has passed since, so that keys keep ageing during the move. Otherwise this is None."""
 
     @property
     def source(self) -> ShardGroup:
-        """The group that had the shard."""
+        """Return the client of the shard's old group. Do not use this for a shard that is created empty, which has none."""
         assert self._source is not None, "the shard is created empty"
         return self._source
 
     @property
     def target(self) -> ShardGroup:
-        """The group that gets the shard."""
+        """Return the client of the shard's new group. Do not use this for a shard that gets no new owner."""
         assert self._target is not None, "nobody gets the shard"
         return self._target
 
     # --- the steps, in the order of a move ---------------------------------------------------------------------------
 
     async def probe(self) -> bytes | None:
-        """Ask the target for the position."""
+        """Ask the shard's new group at which position the copy continues. The position is empty if nothing is copied yet.
+        Returns None if the group already serves the shard."""
         reply = await self.command(self.target, "probe", InstallChunk(self.shard, self._num, b"", b""))
         return self._position_in(reply, "probe")
 
     async def note(self) -> tuple[int, int]:
-        """Let the source track the keys that change. Returns the shard's keys and bytes."""
+        """Tell the shard's old group to track which keys change, so that the shard can be copied while it is served.
+        Returns the shard's number of keys and its size in bytes."""
         return self._from_source(size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note")
 
     async def read_live(self, after: bytes, window: Window, rows_first: bool) -> ShardPage:
-        """Read the next page of a live copy."""
+        """Read the page after the position `after` from a shard that is, or was, copied while served. `window` gives the
+        page's size, and `rows_first` puts new rows before keys that are sent again. Returns `START_AGAIN` if the old group
+        has lost track of the changed keys."""
         reply = await self._read(Method.READ_LIVE, after, window.size_bytes, rows_first)
         return START_AGAIN if reply.code is Code.BEHIND else self._from_source(live_page_of, reply, "read")
 
     async def freeze(self) -> Summary:
-        """Freeze the shard at its source."""
+        """Tell the shard's old group to stop serving it. Returns the summary of its contents, against which the new group
+        will check its copy."""
         command = Freeze(self.shard, self._num, self.target.gid, self.target.addresses)
         summary = self._from_source(summary_of, await self.command(self.source, "freeze", command), "freeze")
         if summary.time_ms:
@@ -169,13 +186,15 @@ class MoveCalls:
         return summary
 
     async def read_frozen(self, after: bytes, window: Window) -> ShardPage:
-        """Read the next page of a frozen shard."""
+        """Read the page after the position `after` from the frozen shard at its old group. `window` gives the page's size.
+        Any peer of that group may answer, once it has applied the freeze."""
         while (reply := await self._read(Method.READ_SHARD, after, window.size_bytes)).code is Code.NOT_YET:
             await trio.sleep(NOT_YET_S)  # the next call goes to another peer
         return self._from_source(partial(shard_page_of, after), reply, "read")
 
     async def send(self, after: bytes, page: ShardPage) -> PageReply:
-        """Send the page that follows position `after` to the target."""
+        """Send the page that follows the position `after` to the shard's new group. The reply says where the copy
+        continues."""
         chunk: InstallChunk | LiveChunk = InstallChunk(self.shard, self._num, after, page.entries)
         if page.patches is not None:
             chunk = LiveChunk(self.shard, self._num, after, page.last, page.patches, page.entries)
@@ -185,7 +204,9 @@ class MoveCalls:
         return PageReply(self._position_in(reply, "copy"), None, bool(reply.tick))
 
     async def install(self, summary: Summary) -> bytes | None:
-        """Let the target serve the shard. Returns its position if it lacks something. Raises `CopyRefused`."""
+        """Tell the shard's new group to check its copy against `summary`, and to serve the shard. Returns None if it now
+        serves it, or the position at which to continue if its copy is incomplete. Raises `CopyRefused` if the group rejects
+        the copy."""
         await self._stored.record_install(self.shard)
         reply = await self.command(self.target, "install", Install(self.shard, self._num, summary))
         if reply.code is Code.REFUSED:
@@ -193,13 +214,15 @@ class MoveCalls:
         return None if reply.code is Code.OK else self._position_in(reply, "install")
 
     async def pause(self, seconds: float, trouble: str) -> None:
-        """Wait before another copy, and show why."""
+        """Wait this many `seconds` before the next try to install the shard, while the status shows `trouble`. Then check
+        that the change still runs."""
         self.waits_for(self.target, "install", trouble)
         await trio.sleep(seconds)
         await self._stored.check(self.target)
 
     async def unassign(self) -> bool:
-        """Freeze a shard that nobody gets. False if the source refuses, because the shard has keys."""
+        """Freeze a shard that gets no new owner, as when the last group leaves. Returns False if its group refuses, because
+        the shard still holds keys."""
         reply = await self.command(self.source, "freeze", Freeze(self.shard, self._num, NOBODY, ()))
         if reply.code is Code.REFUSED:
             return False
@@ -209,20 +232,28 @@ class MoveCalls:
     # --- the steps of a cancelled change -----------------------------------------------------------------------------
 
     async def withdraw(self) -> bool:
-        """Let the target delete its copy. False if it serves the shard. Only the group itself can say that it does not, so
-        an empty one in its place counts as silent."""
+        """Tell the shard's new group to delete its copy, because the change is cancelled. Returns True if it has done so,
+        and False if it already serves the shard.
+
+        Only the real group can say that it does not serve the shard. If an empty group with the same number answers in its
+        place, this keeps waiting.
+        """
         began = self._now()
         while True:
             reply = await self.command(self.target, "withdraw", DeleteShard(self.shard, self._num))
             if reply.code in (Code.OK, Code.INSTALLED):
                 return reply.code is Code.OK
-            if not has_lost_it(reply) and reply.code is not Code.BAD_REQUEST:  # below level 6 it knows no identities
+            if (
+                not has_lost_it(reply) and reply.code is not Code.BAD_REQUEST
+            ):  # below level 6, a group knows no identities
                 raise self._unexpected(self.target, "withdraw", reply)
             await self._check_progress(self.target, "withdraw", began)
             await trio.sleep(ANSWER_S)
 
     async def keep(self, *, may_refuse: bool) -> bool:
-        """Let the source serve the shard again. False if it refuses, and may."""
+        """Tell the shard's old group to serve it again, because the change is cancelled. Returns True if the group does so,
+        or has lost its data anyway. If it refuses, return False if `may_refuse` is set, and otherwise raise
+        `UnexpectedReply`."""
         reply = await self.command(self.source, "keep", Keep(self.shard, self._num))
         kept = reply.code is Code.OK or has_lost_it(reply)
         if not kept and not may_refuse:
@@ -232,18 +263,20 @@ class MoveCalls:
     # --- what `status` shows -----------------------------------------------------------------------------------------
 
     def waits_for(self, group: ShardGroup, step: str, trouble: str = "") -> None:
-        """Report what the shard waits for from now on."""
+        """Show in the controllers' status that the shard now waits for `group` to do this `step`. `trouble` describes a
+        problem, if any."""
         self._report_step(MoveStep(self.shard, step, group.gid, self._now(), trouble), self.shard)
 
     def waits_for_no_group(self) -> None:
-        """Report that the shard is at no step."""
+        """Remove the shard's step from the controllers' status, because the shard does not wait for any group now."""
         self._report_step(None, self.shard)
 
     # --- retries -----------------------------------------------------------------------------------------------------
 
     async def command(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
-        """Commit a command in a group, which is first raised to the cluster's level if it is behind. All commands pass
-        here."""
+        """Commit one command of the move in `group`, and return the group's reply. `step` names the command in the status.
+        If the group refuses because its feature level is below the cluster's, raise its level and send the command again.
+        All commands of a move pass through this method."""
         if not isinstance(command, Handover):
             return await self._commit(group, step, command)
         command = command._replace(level=self._level)
@@ -264,6 +297,8 @@ class MoveCalls:
         return await self._until_answered(group, step, ask, ok_fields(command))
 
     def _as_of_now(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
+        """Return the command as it must be sent now. For an install of a shard with expiring keys, add the time since the
+        freeze to the shard's clock. Other commands stay as they are."""
         if not isinstance(command, Install) or self._frozen_at is None:
             return command
         clock, since = self._frozen_at
@@ -277,7 +312,9 @@ class MoveCalls:
     async def _until_answered(
         self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
     ) -> Reply:
-        """Call `ask` with longer and longer timeouts, until the group answers and has space."""
+        """Call `ask` with longer and longer timeouts, until `group` answers and has disk space. Returns the reply, decoded
+        with this number of `fields`. Raises `ChangeOver` if the group has seen a later change, and whatever
+        `_check_progress` raises between tries."""
         shard, began, timeout_s = self.shard, self._now(), ANSWER_S
         STEPS[step].begin.reach()
         while True:
@@ -300,8 +337,13 @@ class MoveCalls:
             await trio.sleep(NO_SPACE_S)
 
     async def _check_progress(self, group: ShardGroup, step: str, began: float, why: str = "did not answer") -> None:
-        """A group has not done a step since `began`. Check whether the change still runs, and whether it should be
-        cancelled."""
+        """Decide what to do about a group that has not done `step` since the time `began`. Returning means that the caller
+        tries again.
+
+        Raises `ChangeOver` or `ChangeOutdated` if the change has ended or must be read again. After `SILENCE_S`, a new
+        group that holds up a frozen or partly copied shard gets the change cancelled, with `why` in the reason. If that
+        group may already serve the shard, the status asks the operator to decide instead.
+        """
         await self._stored.check(group)
         if self._now() - began < SILENCE_S:
             return
@@ -315,7 +357,8 @@ class MoveCalls:
             )
 
     async def _is_frozen(self) -> bool:
-        """Whether the source does not serve the shard any more."""
+        """Ask the shard's old group whether this change has frozen the shard. Returns False if there is no such group, or
+        no answer."""
         if self._source is not None:
             with suppress(Unavailable, CodecError):
                 return self.shard in await shards_in_state(self._source, "frozen", self._num)

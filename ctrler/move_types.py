@@ -1,4 +1,5 @@
-"""What the parts of a change share: a move, its reported step, the change in the store, and the errors that end the work."""
+"""This module has the types that all parts of a shard's move share: the move itself, the step that the status shows, the
+interface to the stored change, and the errors that stop the work."""
 
 from __future__ import annotations
 
@@ -11,7 +12,8 @@ from shardkv.errors import KvError
 
 
 class Move(NamedTuple):
-    """A shard that moves, with its source and its target. None means nobody."""
+    """A move names a shard, with clients of its old group (`source`) and its new group (`target`). The source is None if
+    the shard is created empty, and the target is None if no group gets the shard."""
 
     shard: int
     source: ShardGroup | None
@@ -20,8 +22,9 @@ class Move(NamedTuple):
 
 @dataclass(slots=True)
 class MoveStep:
-    """The step that a shard is at: the group that must answer, since when (in seconds of the controller's clock), and
-    what is wrong, if anything."""
+    """This tells an operator what a moving shard waits for: the group `gid` must do `step`, such as "freeze". The wait
+    began at `since`, in seconds of the controller's clock. `trouble` describes a problem, if there is one, and `no_space`
+    says that the group is out of disk space."""
 
     shard: int
     step: str
@@ -32,42 +35,50 @@ class MoveStep:
 
 
 ReportStep = Callable[[MoveStep | None, int], None]
-"""Gets the step that a shard is at, or None, and the shard."""
+"""A function of this type is told what a moving shard waits for, so that the status can show it. It gets the step, or None
+if the shard waits for no group, and the shard's number."""
 
 
 class StoredChange(Protocol):
-    """The running change in the store."""
+    """Through this interface, the moves of shards consult and update the stored change that they belong to. So they learn
+    when it has ended or was cancelled."""
 
     async def check(self, group: ShardGroup) -> None:
-        """Call this if a group is silent or refuses. Raises `ChangeOver`, and `ChangeOutdated` if the change was
-        cancelled or the group has new addresses."""
+        """Check whether it is still worth waiting for a group that does not answer or refuses. Raises `ChangeOver` if the
+        change has ended, and `ChangeOutdated` if it was cancelled or the group has new addresses."""
         ...
 
     async def record_install(self, shard: int) -> None:
-        """Record that an INSTALL will be sent for the shard. Raises `ChangeOver`, and `ChangeOutdated` if the change
+        """Store that the shard's new group may serve it from now on. Call this before sending INSTALL, so that a later
+        cancel knows that it must ask that group. Raises `ChangeOver` if the change has ended, and `ChangeOutdated` if it
         was cancelled."""
         ...
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """A shard is frozen or partly copied, and its target has not answered for long. Cancels the change, unless an INSTALL
-        may have been sent. In that case only an operator can know whether the target will come back."""
+        """Report that a shard is frozen or partly copied, and that its new group has not taken it for too long. This
+        cancels the change for the reason `why`, unless an INSTALL may have been sent. In that case the group may serve the
+        shard, and only an operator can know whether it will come back."""
         ...
 
 
 class ChangeOver(Exception):
-    """The change has ended, or a later one runs. Stop, and do nothing more."""
+    """This is raised during a shard's move if another controller has finished the change, or a later change runs. The work
+    on this change must stop."""
 
 
 class ChangeOutdated(Exception):
-    """The change was cancelled, or a group has new addresses. Read the store, and start again from there."""
+    """This is raised during a shard's move if the change was cancelled, or a group has new addresses. The controller must
+    read the store again, and make a new attempt."""
 
 
 class UnexpectedReply(Exception):
-    """A group gave a reply that the protocol does not allow. The text names shard, step and group."""
+    """This is raised if a group gives a reply that the protocol of a move does not allow. The message names the shard, the
+    step and the group."""
 
 
 class SourceEmptied(UnexpectedReply):
-    """A group of a move runs on new disks, and has lost its shards. To wait for it is of no use."""
+    """This is raised if the group `gid` answers during a move, but runs on new disks and has lost its shards. Waiting for
+    it is useless, so the controller cancels the change."""
 
     def __init__(self, text: str, gid: int) -> None:
         super().__init__(text)
@@ -75,4 +86,4 @@ class SourceEmptied(UnexpectedReply):
 
 
 MOVE_ERRORS = (ChangeOver, ChangeOutdated, UnexpectedReply, KvError)
-"""If one shard meets one of these, the work on all shards stops."""
+"""If the move of one shard raises one of these errors, the moves of all shards in the change are stopped."""

@@ -1,4 +1,5 @@
-"""Where each shard of a change ends up: at its target, or still at its source.
+"""This module moves each shard of a change from its old group (the *source*) to its new group (the *target*). If the change
+is cancelled, it decides at which of the two the shard ends up.
 
 A shard with a source and a target is copied (`shardkv.ctrler.copy_progress`). One without a source is created empty.
 
@@ -33,17 +34,25 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.shard_copy import summary_without_source
 
 KEEP_S = 5.0
-"""How long a group is asked to serve its old shards again. After this the change ends without its answer."""
+"""After a cancel, the controller waits this many seconds for a shard's old group to serve it again. After that, the change
+ends without the group's answer, and the cleanup tells the group later."""
 LOSS_S = 5.0
-"""If an operator accepts the loss of writes, how long the target is still asked for its answer: once, for all its shards."""
+"""After a cancel that accepts the loss of writes, the controller still waits this many seconds for an answer from a shard's
+new group. It waits only once per group, not for each of its shards."""
 STAGED_S = 1.0
-"""How often a target is asked whether another command has finished the copy of a first shard."""
+"""If `shardkv up --from` has partly copied a shard of the first configuration, the controller asks this often, in seconds,
+whether that command has finished the copy."""
 
 
 class Mover:
-    """Moves the shards of one change. `status_of(source, shard)` tells how large a shard is. Leave it out if no client
-    waits for the sources, as in a restore: then each shard is frozen at once. `fell_back` gets the shard and the reason
-    when a large shard is copied while it is frozen. All methods raise `ChangeOver`, `ChangeOutdated`, `UnexpectedReply`."""
+    """The mover moves the shards of one change from their old groups to their new ones, or returns them if the change is
+    cancelled.
+
+    `status_of(source, shard)` tells how large a shard is. Leave it out if no client uses the old groups, as in a restore:
+    each shard is then frozen at once. `fell_back(shard, reason)` is called when a large shard has to be frozen for its
+    copy. `report_step` gets what each shard waits for. All methods may raise `ChangeOver`, `ChangeOutdated` or
+    `UnexpectedReply`.
+    """
 
     def __init__(
         self,
@@ -57,7 +66,8 @@ class Mover:
         fell_back: Callable[[int, str], None] = lambda shard, why: None,
     ) -> None:
         self.progress: dict[int, CopyProgress] = {}
-        """By shard, for those that have a source."""
+        """This maps each shard whose move has begun to the progress of its copy. Shards that are created empty are not in
+        it."""
         self._change = change
         self._stored = stored
         self._copier = Copier(page_bytes, status_of)
@@ -67,12 +77,15 @@ class Mover:
             MoveCalls, num=change.config.num, level=level, stored=stored, report_step=report_step, now=now
         )
         self._probed: dict[int, bytes | None] = {}
-        """The results of `probe`, by shard."""
+        """This maps each shard that `probe` was called for to its new group's answer: the position of the copy, or None if
+        the group already serves the shard. `move` uses it, instead of asking again."""
         self._lost: set[int] = set()
-        """The targets that were silent for `LOSS_S`."""
+        """These new groups have not answered for `LOSS_S` after a cancel that accepts the loss of writes. They are not
+        asked again for their other shards."""
 
     async def move(self, move: Move) -> bool:
-        """Move one shard. Returns True if it has left its source."""
+        """Move one shard to its new group, or create it there if it has no old group. Returns True when that is done.
+        Returns False only if the shard would get no owner but still holds keys, so that it stays where it is."""
         return await self._work_on(move, self._hand_over)
 
     async def _hand_over(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
@@ -104,7 +117,8 @@ class Mover:
     # --- a shard without a source ------------------------------------------------------------------------------------
 
     async def probe(self, move: Move) -> bool:
-        """Take only the first step for such a shard; `move` continues from there. Returns whether the target serves it."""
+        """Do only the first step for a shard that is created empty: ask its new group what it has of the shard. A later
+        call of `move` continues from there. Returns whether the group already serves the shard."""
         return await self._work_on(move, self._probe)
 
     async def _probe(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
@@ -112,6 +126,8 @@ class Mover:
         return self._probed[move.shard] is None
 
     async def _create(self, calls: MoveCalls) -> None:
+        """Let the new group serve an empty shard. If another command is copying rows into that shard, wait for it to finish
+        instead."""
         position = self._probed.pop(calls.shard) if calls.shard in self._probed else await calls.probe()
         if position == b"":
             try:
@@ -129,7 +145,9 @@ class Mover:
     # --- a cancelled change ------------------------------------------------------------------------------------------
 
     async def take_back(self, move: Move) -> bool:
-        """End a move; see the head of this module. Returns True if the target serves the shard nevertheless."""
+        """Undo the move of one shard, because its change is cancelled. Returns False if the shard stays at its old group.
+        Returns True if that is too late, because its new group already serves it. The docstring of this module has the
+        rules."""
         return await self._work_on(move, self._take_back)
 
     async def _take_back(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
@@ -142,14 +160,16 @@ class Mover:
                     withdrawn = await calls.withdraw()
             if withdrawn is None:
                 self._lost.add(move.target.gid)
-                return False  # the same: another controller may have got an answer
+                return False  # no `keep` yet either: another controller may have got the target's answer
             if not withdrawn:
                 return True
         await self.keep(move)
         return False
 
     async def keep(self, move: Move) -> bool:
-        """Tell the source to serve its shard again. Returns False if it does not answer; it must be told later."""
+        """Tell the shard's old group to serve it again, after a cancel. Returns True if that is done, or if the shard has
+        no old group. Returns False if the group must be told again later: it did not answer within `KEEP_S`, or it refused
+        after a cancel that accepts the loss of writes."""
         if move.source is None:
             return True
         calls = self._new_calls(move, lambda: False)

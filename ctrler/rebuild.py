@@ -1,12 +1,15 @@
-"""New controllers get their configuration from the groups: `shardkv ctrl rebuild`.
+"""This module does `shardkv ctrl rebuild`: after the controllers' data is lost, new controllers reconstruct the
+configuration from the shards that the groups hold.
 
-1. **Ask** each group for its shards, through its log. If one is silent, or the answers leave a doubt, nothing has changed.
-2. **Begin an epoch**: ask again, in an epoch above all that were seen. From then on the groups refuse older controllers,
-   so these answers stay true.
+1. **Ask** each group for its shards, through its log. If a group does not answer, or the answers leave a doubt, the rebuild
+   stops, and nothing has changed.
+2. **Begin an epoch**: ask again, with an epoch (a generation number of controllers) above all that were seen. From then on
+   the groups refuse older controllers, so these answers stay true.
 3. **Decide** who owns each shard (`decide`). A move that was under way is undone unless its target serves the shard.
 4. **Post** the result as a change that moves nothing. The cleanup tells the groups what to keep and to delete.
 
-**The rule**: nothing is guessed, and no rows are deleted unless a group has later ones. It can stop anywhere and begin again.
+**The rule**: nothing is guessed, and no rows are deleted unless a group has later ones. A rebuild can stop anywhere,
+and begin again.
 """
 
 from __future__ import annotations
@@ -42,17 +45,20 @@ from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, level_
 from shardkv.shell import command
 
 GROUP_S = 10.0
-"""How long a group may take to answer."""
+"""A rebuild or a recovery waits this many seconds for each answer of a group."""
 HEAR_S = 5.0
-"""How long to wait for groups that nobody has named. Their peers call every two seconds."""
+"""If some shards have no known owner, a rebuild waits this many seconds for more groups to call the new controllers.
+Running peers call every two seconds."""
 LOST_S = 2.0
-"""How long a group that is called lost gets to show that it is not."""
+"""If an operator declares a group lost, it is still asked for its shards, with a timeout of this many seconds. A group that
+answers with shards is not lost, and the operator's command is refused."""
 
 _COPIES = (State.SERVING, State.FROZEN)
 
 
 class OwnerUnknown(Refused):
-    """The groups that were asked do not show who owns a shard. `hints` has the addresses of others that they name."""
+    """A rebuild raises this if the answers of the groups so far do not show who owns some shard. `hints` has the addresses
+    of further groups that the answers mention, by group number, so that the rebuild can ask those, too."""
 
     def __init__(self, why: str, hints: Mapping[int, tuple[str, ...]]) -> None:
         super().__init__(why)
@@ -60,7 +66,8 @@ class OwnerUnknown(Refused):
 
 
 def listed(word: str, numbers: Collection[int]) -> str:
-    """Such as "group 1" and "shards 0, 4, 5"."""
+    """Name some numbered things for a message, such as "group 1" or "shards 0, 4, 5". `word` is the singular noun. The
+    numbers are sorted, and after the first 20 the rest is only counted."""
     ordered = sorted(numbers)
     more = f" and {len(ordered) - 20} more" if len(ordered) > 20 else ""
     noun = word if len(ordered) == 1 else f"{word}s"
@@ -68,13 +75,16 @@ def listed(word: str, numbers: Collection[int]) -> str:
 
 
 def require_repair_level(level: int, what: str) -> None:
-    """Raise `Refused` unless the cluster's level has repairs."""
+    """Raise `Refused` if the cluster's feature `level` is too low for rebuilds and recoveries. `what` names the operation
+    in the message, such as "a rebuild"."""
     if level < features.REPAIRS:
         raise Refused(f"{what} needs level {features.REPAIRS}, and the cluster is at {level}: run `shardkv upgrade`")
 
 
 async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
-    """What a group has, as of a new entry of its log. Raises `Unavailable`, `Refused`, `CodecError`."""
+    """Ask a group which shards it holds, and in which states. The question goes through the group's Raft log, so the answer
+    is up to date. Raises `Unavailable` if the group does not answer, `Refused` if it refuses, and `CodecError` if its reply
+    is malformed."""
     command = ListShards()
     reply = decode_reply(await group.command(encode_command(command), deadline_s=deadline_s), ok_fields(command))
     if reply.code is not Code.OK:
@@ -83,7 +93,8 @@ async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
 
 
 async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
-    """Whether a group that is called lost answers, and has a copy of a shard."""
+    """Return whether the group answers in time and holds a served or frozen copy of any shard. This checks that a group
+    which an operator declares lost really is lost."""
     try:
         held = await holdings(group, deadline_s)
     except (Unavailable, Refused):
@@ -96,19 +107,28 @@ async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
 
 @dataclass
 class Decision:
-    """The owner of each shard, and what the groups must be told. `orphans` are the shards that wait for a recovery, and
-    `undone` those whose move is undone."""
+    """This is what a rebuild concludes from the groups' answers: who owns each shard, and what the groups must be told."""
 
     owners: list[int] = field(default_factory=list)
+    """This list has the number of each shard's owner, indexed by shard."""
     tasks: set[CleanupTask] = field(default_factory=set)
+    """These tasks tell groups to delete an outdated copy of a shard, or to serve a frozen copy again."""
     orphans: list[int] = field(default_factory=list)
+    """The latest copy of these shards may be at a lost group, so they stay unavailable until a recovery."""
     undone: list[int] = field(default_factory=list)
+    """These shards were frozen for a move that did not finish. Their old groups keep them."""
 
 
 def decide(
     shards: int, answers: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
 ) -> Decision:
-    """`retired` groups have no shards any more. Raises `OwnerUnknown`, and `Refused` if the groups contradict each other."""
+    """Work out the owner of each shard from what the groups hold, for a rebuild of the configuration.
+
+    `shards` is the cluster's number of shards, and `answers` has the shards of each group that was asked. A shard whose
+    latest copy may be at a `lost` group is assigned to one, and waits for a recovery. `retired` groups own nothing any
+    more. Raises `OwnerUnknown` if a group that was not asked may own a shard, and `Refused` if the groups contradict each
+    other.
+    """
     decision = Decision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
@@ -148,7 +168,9 @@ def decide(
 
 
 def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]) -> int | None:
-    """The group that has the shard's last copy, None if that may be one that was not asked."""
+    """Return the group that holds the latest copy of `shard`, or None if that may be a group that was not `asked`.
+    `records` has what each asked group knows of the shard, by group number. Raises `Refused` if one group serves the shard
+    while another has a copy that is as new or newer."""
     copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
     if not copies:
         return None
@@ -193,8 +215,13 @@ class _Survey(NamedTuple):
 
 
 class Rebuild:
-    """One rebuild. `named` are the groups that the operator knows of, and `used_groups` those whose peers have called these
-    controllers. `lost` groups must be silent or empty."""
+    """This carries out one rebuild, in which controllers that have lost their data reconstruct the configuration from the
+    groups.
+
+    It asks the groups that the operator has `named`, and the `used_groups`, whose peers have called these controllers and
+    said that they held shards. It does not wait for the `lost` groups, which must be unreachable or empty. `level` reads
+    and raises the controllers' feature level.
+    """
 
     def __init__(
         self, controller: Controller, named: Addresses, used_groups: Addresses, lost: Collection[int], level: Level
@@ -205,12 +232,18 @@ class Rebuild:
         self._hinted: dict[int, dict[str, str]] = {}
         self._level = level
         self._highest = level.committed()
-        """The highest level of a group that has had shards. New controllers may have a lower one, from old files."""
+        """This is the highest feature level seen so far, of the controllers and of the groups that have held shards. The
+        rebuild raises the controllers to it, because they may have been created from old files, with a lower level."""
         self._retired = controller.repairs().retired
         self._lost = frozenset(lost)
 
     async def run(self, request: bytes, now_ms: int) -> int:
-        """Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
+        """Ask the groups, decide who owns each shard, and put that configuration in force. Returns its number.
+
+        `request` is the request id, which makes a repeat safe. `now_ms` is the wall clock, from which the controllers' new
+        epoch is chosen. Raises `Refused` if the rebuild is not possible, and `Maybe` or `Unavailable` if it must be asked
+        for again.
+        """
         controller = self._controller
         require_repair_level(self._level.committed(), "a rebuild")
         current = (await controller.init_controller()).current
@@ -251,11 +284,13 @@ class Rebuild:
         return await controller.repair(repair, config, request)
 
     async def _report(self, gid: int, addresses: Mapping[str, str]) -> None:
-        with suppress(Refused):  # a member whose addresses the controllers know better
+        with suppress(Refused):  # the group is a member, and its stored addresses are the right ones
             await self._controller.directory.report(gid, addresses)
 
     def _require_rebuild_allowed(self, current: ShardConfig) -> None:
-        """A rebuild may be repeated at once, or while a group that it has left out is still a member."""
+        """Raise `Refused` if the controllers have a configuration, since a rebuild is meant for empty ones. There are two
+        exceptions: the current configuration itself comes from a rebuild, or it still has a group that a rebuild went on
+        without. Retired groups that are still in the configuration are added to the lost ones."""
         repairs = self._controller.repairs()
         last = repairs.of(current.num)
         again = (last is not None and last.kind == REBUILD) or (repairs.lost - repairs.retired) & current.groups.keys()
@@ -267,12 +302,14 @@ class Rebuild:
         self._lost |= self._retired & current.groups.keys()
 
     async def _require_lost(self, gid: int) -> None:
-        """A group that works would go on taking writes, and a recovery would drop them."""
+        """Raise `Refused` if a group that the operator declares lost answers and holds shards. Such a group would go on
+        accepting writes, and a later recovery would drop them."""
         if await has_shards(self._controller.directory.group_at(gid, tuple(self._groups()[gid].values()))):
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:
-        """The addresses of all groups that are known so far. What a peer says itself counts most."""
+        """Return the addresses of all groups that are known so far, except retired ones. An address that a peer has
+        reported itself overrides one from the operator or from another group."""
         gids = sorted({*self._named, *self._used_groups, *self._hinted} - self._retired)
         return {
             gid: {**(self._named.get(gid) or self._hinted.get(gid, {})), **self._used_groups.get(gid, {})}
@@ -280,7 +317,9 @@ class Rebuild:
         }
 
     async def _survey(self, epoch: int) -> _Survey:
-        """Ask all groups, also those that turn up meanwhile."""
+        """Ask all groups for their shards, including groups that become known meanwhile, and decide who owns each shard. If
+        `epoch` is not 0, the groups refuse controllers of lower epochs from then on. Raises `Refused` if a group does not
+        answer, or if an owner stays unknown."""
         answers: dict[int, Holdings] = {}
         until = trio.current_time() + HEAR_S
         while True:
@@ -326,6 +365,7 @@ class Rebuild:
         return dict(sorted(answers.items()))
 
     def _description(self, answers: Collection[int], members: Collection[int], decision: Decision) -> str:
+        """Describe the result of the rebuild in one line, for people who read the history of configurations."""
         parts = [f"rebuilt from {listed('group', answers) if answers else 'no group'}"]
         if decision.undone:
             parts.append(f"the move of {listed('shard', decision.undone)} is undone")
@@ -345,6 +385,7 @@ def _has_copy(held: Holdings, shard: int) -> bool:
 
 
 def _epoch_after(seen: Collection[int], now_ms: int, request: bytes) -> int:
-    """An epoch above all that were seen. The time lifts it above those that only lost groups and clients know. The random
-    part keeps two rebuilds at the same time apart."""
+    """Choose the epoch (generation number) of rebuilt controllers, higher than all epochs in `seen`. It is also higher than
+    the time `now_ms`, and so than epochs that only lost groups and clients know. A small random part, seeded by the request
+    id, keeps two simultaneous rebuilds apart."""
     return max(*seen, now_ms) + 1 + Random(request).randrange(1000)

@@ -1,4 +1,5 @@
-"""The controllers' part of `shardkv recover`: the shards of lost groups come back in other groups.
+"""This module is the controllers' part of `shardkv recover`, which brings the shards of lost groups back in other
+groups.
 
 1. **Retire** the lost groups. Clients no longer get their addresses, and their peers end when they call. A running change
    that needs them is cancelled, and ends without them. From level 8 on the same write stores the operator's request. Other
@@ -35,8 +36,12 @@ from shardkv.shell import command
 
 
 def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
-    """A rebuild cannot tell which of the groups that it leaves out has which shard. So they are recovered together: one
-    that is left might serve a shard that has come back elsewhere. Raises `Refused`."""
+    """Raise `Refused` if a recovery of the groups `gids` covers some, but not all, of the groups that the last rebuild went
+    on without.
+
+    The rebuild could not tell which of those groups has which shard, so they must be recovered together. Otherwise one of
+    them might come back, and serve a shard that was recovered elsewhere.
+    """
     left_out = repairs.left_out & current.groups.keys()
     if not left_out.isdisjoint(gids) and not left_out <= set(gids):
         recover = command("shardkv recover", *sorted({*left_out, *gids}))
@@ -47,7 +52,8 @@ def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: R
 
 
 class OtherRecovery(Refused):
-    """The request `first` was stored for one of the groups, and differs."""
+    """This error refuses a recovery because a different request, `first`, was stored earlier for one of the same groups.
+    `done` says whether that earlier recovery has ended, which decides the advice in the message."""
 
     def __init__(self, first: RecoveryRequest, *, done: bool = False) -> None:
         cancel = command("shardkv ctrl cancel", first.id.hex())
@@ -59,11 +65,17 @@ class OtherRecovery(Refused):
 
 
 async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
-    """The stored requests that were not cancelled, nor overtaken by a command of an earlier release, which stores none. The
-    caller must have read the store just before."""
+    """Return the stored requests for recoveries, each with its progress. Cancelled requests are left out. So is a request
+    whose groups a command of an earlier release has recovered instead; such commands store no request.
+
+    The caller must have read the store just before, so that this peer's copy of the records is up to date.
+    """
     if not (requests := controller.repairs().asked):
         return []
-    state, recoveries = await controller.read_state(), []  # first: if a change ends now, its outcome is found
+    state, recoveries = (
+        await controller.read_state(),
+        [],
+    )  # read first, so that a change which ends now shows in its outcome
     for asked in requests:
         num = state.running.config.num if state.running and state.running.request == asked.id else 0
         outcome = await controller.records.outcome_of(asked.id)
@@ -86,7 +98,13 @@ async def retire(
     asked: RecoveryRequest | None,
     level: int,
 ) -> None:
-    """Step 1. For `arrived` see `Repairs`. It may be repeated. Raises `Refused`."""
+    """Give up the groups `gids` forever, and cancel the running change if it needs one of them. This is the first step of a
+    recovery, and may be repeated.
+
+    `arrived` has the moves into these groups that are known to have finished, as pairs of a shard and the number of its
+    change. `asked` is the operator's request, which is stored if the cluster's feature `level` allows that. Raises
+    `Refused`, for example if a different recovery of one of these groups was requested first.
+    """
     require_repair_level(level, "a recovery")
     current, _ = await controller.current()
     if not current.num:
@@ -112,7 +130,12 @@ async def retire(
 
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
-    """Steps 2 and 3. Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
+    """Make the change that gives the shards of retired groups to other groups, as `order` says. Then wait until the
+    operator's program has installed those shards. Returns the number of the new configuration.
+
+    `request` is the request id, and `level` is the cluster's feature level. Raises `Refused` if the recovery is not
+    possible or is cancelled, and `Maybe` or `Unavailable` if it must be asked for again.
+    """
     if request in controller.records.refusing:
         raise Maybe("the recovery is being cancelled; ask again")
     current = (await controller.init_controller()).current
@@ -123,7 +146,9 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         return current.num
     async with controller.records.recording_refusal(request):
         for other in await recorded_recoveries(controller):
-            if other.asked.id != request and set(other.asked.lost) & set(lost):  # a command of an earlier release
+            if other.asked.id != request and set(other.asked.lost) & set(
+                lost
+            ):  # this request was not stored: it is from an earlier release
                 raise OtherRecovery(other.asked)
         config = _config_after_recovery(current, lost, order, controller.repairs())
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
@@ -147,10 +172,11 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
 
 
 async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
-    """A rebuild keeps the frozen copies of shards that wait for a recovery. Now there are later ones."""
+    """Add cleanup tasks that delete the old, frozen copies of these recovered shards at the groups of `config`. A rebuild
+    keeps such copies while the shards wait for their recovery, but now newer copies exist."""
     tasks: set[CleanupTask] = set()
     for group in await controller.directory.groups(config):
-        with suppress(Unavailable, Refused):  # then they only take space
+        with suppress(Unavailable, Refused):  # a copy that is not deleted only takes space
             records = (await holdings(group)).shards
             frozen = [shard for shard in shards if shard in records and records[shard].state == State.FROZEN]
             tasks |= {
@@ -162,7 +188,9 @@ async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Co
 def _config_after_recovery(
     current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs
 ) -> ShardConfig:
-    """The configuration after the recovery. Only the shards of the lost groups move."""
+    """Compute the configuration without the `lost` groups. Only their shards get new owners: each goes to the group that
+    already holds its latest copy, or else to the eligible group with the fewest shards. Raises `Refused` if a lost group is
+    not retired yet, or if no group can take the shards."""
     if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
         raise Refused("a recovery takes shards from retired groups, and gives them to others")
     groups = {gid: names for gid, names in current.groups.items() if gid not in lost}
@@ -175,7 +203,7 @@ def _config_after_recovery(
         owners[shard] = order.held.get(shard) or min(counts, key=counts.__getitem__)
         if shard not in order.held:
             counts[owners[shard]] += 1
-    # The number gives the floor of the versions. It must be above every number that the lost groups have seen.
+    # The keys' new versions are derived from this number, so it must be above every number that the lost groups have seen.
     unseen = order.highest > current.num or any(repair.kind == REBUILD and repair.lost for repair in repairs.made)
     try:
         return ShardConfig(max(current.num + 1, order.highest + GAP if unseen else 0), tuple(owners), groups)
@@ -184,7 +212,9 @@ def _config_after_recovery(
 
 
 async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, num: int, level: int) -> None:
-    """See that a group can take shards, and let it serve those of which it holds the last copy."""
+    """Prepare a group that gets shards in the recovery with the configuration number `num`. Raise the group to the
+    cluster's feature `level`, and let it serve the shards whose latest copy it already holds. Raises `Refused` if it does
+    not answer or cannot do that."""
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
         await raise_group(group, level, GROUP_S)
@@ -207,8 +237,11 @@ async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrd
 
 
 async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]:
-    """Send an operator's command to a group, and return the reply. It may list shards, or copy and install one that the
-    running recovery gives to this group. Raises `Refused`, `Maybe`, `CodecError`."""
+    """Forward an encoded command from the operator's program to the group `gid`, and return the group's reply.
+
+    The command may list the group's shards, or copy or install a shard that the running recovery gives to this group. Any
+    other command raises `Refused`, or `CodecError` if it is malformed. Raises `Maybe` if the group does not answer.
+    """
     decoded = decode_command(command)
     if not isinstance(decoded, ListShards):
         change = (await controller.read_state()).running

@@ -1,6 +1,8 @@
-"""The controllers' refusals on which callers act, each with its readers.
+"""Callers act on some of the controllers' refusals, such as that of a cancelled change. This module writes those messages,
+and recognizes them again.
 
-**The rule**: replies and stored outcomes have only the text, so these words never change.
+**The rule**: replies and stored outcomes carry only the text of a refusal, without a code, so these words must never
+change.
 """
 
 from __future__ import annotations
@@ -10,33 +12,38 @@ import re
 _WAS_CANCELLED = "was cancelled"
 _NO_ANSWER = "no answer from"
 CANCELLED_EARLY = f"it {_WAS_CANCELLED} before it began"
+"""This is the refusal that a client gets if its change was cancelled while it still waited, before it had a number."""
 
 
 def cancelled_text(num: int, cause: str) -> str:
-    """The refusal of a change that was posted and then cancelled. There is no `cause` if an operator did that."""
+    """Return the refusal for change `num`, which had begun and was then cancelled. `cause` says why a controller cancelled
+    it, and is empty if an operator did."""
     return f"change {num} {_WAS_CANCELLED}" + (f": {cause}" if cause else "")
 
 
 def cause_in(reason: str) -> str:
-    """The `cause` of a `cancelled_text`."""
+    """Extract the cause from a refusal of the form "change 3 was cancelled: CAUSE". Returns "" if the refusal gives no
+    cause."""
     return reason.partition(": ")[2]
 
 
 def says_posted(reason: str) -> bool:
-    """Whether it is a `cancelled_text`. After any other refusal, the change has no number."""
+    """Return whether a refusal says that the change had begun before it was cancelled, as in "change 3 was cancelled". Such
+    a change has used up a configuration number; a change with any other refusal has not."""
     return re.match(rf"change \d+ {_WAS_CANCELLED}", reason) is not None
 
 
 def says_cancelled(reason: str) -> bool:
-    """Whether the change was cancelled, before or after it was posted."""
+    """Return whether the text of a refusal says that the change was cancelled, either before or after it began."""
     return _WAS_CANCELLED in reason
 
 
 def silent_text(groups: str, limit_s: float, advice: str) -> str:
-    """The refusal of a rebuild that has not reached these groups."""
+    """Return the refusal of a rebuild that got no answer from some groups within `limit_s` seconds. `groups` names them, as
+    in "groups 1, 2", and `advice` tells the operator what to do."""
     return f"{_NO_ANSWER} {groups} in {limit_s:g} s: {advice}"
 
 
 def says_silent(reason: str) -> bool:
-    """Whether it is a `silent_text`."""
+    """Return whether the text of a refusal says that a rebuild got no answer from some groups (see `silent_text`)."""
     return _NO_ANSWER in reason

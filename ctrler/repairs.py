@@ -1,6 +1,7 @@
-"""What the controllers remember of disasters: their epoch, the groups that are given up, and each rebuild and recovery.
+"""This module defines what the controllers remember of disasters: their epoch, the groups that are given up, and each
+rebuild and recovery. Rebuilds and recoveries are called *repairs*.
 
-It is the record `repairs`, which exists only from level 4 on:
+All this is in the record `repairs`, which exists only from feature level 4 on:
 
     [2, epoch, [gid ...], [[shard, num] ...], [[kind, after, num, [gid ...], text] ...]]
 
@@ -36,45 +37,58 @@ REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"
 
 GAP = 100
-"""A repair's number is this far above the highest one that was found. Groups that were not asked, and peers that are lost,
-may have seen a few more changes."""
+"""A rebuild or a recovery may number its configuration this far above the highest number that it has found. The gap is a
+safety margin, because lost peers and groups that were not asked may have seen a few more changes."""
 
 
 class Repairs(NamedTuple):
-    """The record. `epoch` is 0 unless these controllers come from a rebuild. `retired` groups never serve again. `arrived`
-    has (shard, number of a change) for each move that a survivor of a retired group shows as finished."""
+    """This is the controllers' stored record of disasters. It lists the *repairs*, which are rebuilds of lost controllers
+    and recoveries of lost groups, and the groups that were given up."""
 
     epoch: int = 0
+    """This is the controllers' generation number. It is 0 until a rebuild raises it, and groups refuse the commands of
+    controllers with a lower epoch than they have seen."""
     retired: frozenset[int] = frozenset()
+    """These groups are given up forever. The controllers never call them again, and their numbers are not reused."""
     arrived: frozenset[tuple[int, int]] = frozenset()
+    """These moves into retired groups had finished, as the disk of a surviving peer shows. Each is a pair of a shard and
+    the number of its change. A cancel does not return such a shard to its old group."""
     made: tuple[Repair, ...] = ()
+    """These are the rebuilds and recoveries so far, the oldest first. The last one may not have begun yet, because a repair
+    is listed here before its change is stored."""
     asked: tuple[RecoveryRequest, ...] = ()
+    """These are the operators' requests for recoveries. They are kept so that a different request for the same groups can
+    be refused."""
 
     def of(self, num: int) -> Repair | None:
-        """The repair with this number, if it is one."""
+        """Return the rebuild or recovery that leads to configuration `num`. Returns None if that is an ordinary change."""
         return next((repair for repair in self.made if repair.num == num), None)
 
     def until(self, num: int) -> Repairs:
-        """Without the repairs after configuration `num`."""
+        """Return a copy of this record without the rebuilds and recoveries whose configuration number is above `num`."""
         return self._replace(made=tuple(repair for repair in self.made if repair.num <= num))
 
     def with_repair(self, repair: Repair) -> Repairs:
-        """With this one as the last."""
+        """Return a copy of this record whose list of repairs ends with `repair`. Entries after the configuration that
+        `repair` starts from are dropped, because they never began."""
         return self._replace(made=(*self.until(repair.after).made, repair))
 
     @property
     def left_out(self) -> frozenset[int]:
-        """The groups that the last rebuild went on without."""
+        """Return the groups that the last rebuild went on without, because the operator had declared them lost. Such a
+        group may still come back, until a recovery retires it."""
         rebuilds = [repair for repair in self.made if repair.kind == REBUILD]
         return frozenset(rebuilds[-1].lost if rebuilds else ())
 
     @property
     def lost(self) -> frozenset[int]:
-        """The groups that are retired or left out."""
+        """Return all groups that a change must not wait for: those that are retired forever, and those that the last
+        rebuild went on without."""
         return self.retired | self.left_out
 
     def numbers(self, first: int, last: int, current: int) -> Iterator[int]:
-        """The numbers from `first` to `last`, without those that the repairs up to `current` have skipped."""
+        """Yield the configuration numbers from `first` to `last`, both included, without the numbers that a rebuild or a
+        recovery has skipped. Only repairs up to the configuration `current` count."""
         for repair in self.until(current).made:
             yield from range(first, min(repair.after, last) + 1)
             first = max(first, repair.num)
@@ -82,7 +96,7 @@ class Repairs(NamedTuple):
 
 
 def pack_repairs(repairs: Repairs) -> bytes:
-    """The value of `repairs`."""
+    """Encode what the controllers remember of rebuilds and recoveries, as the value of the record `repairs`."""
     epoch, retired, arrived, made, asked = repairs
     return dumps(
         [
@@ -97,7 +111,8 @@ def pack_repairs(repairs: Repairs) -> bytes:
 
 
 def unpack_repairs(value: bytes | None) -> Repairs:
-    """The inverse of `pack_repairs`; None stands for a missing record. Raises `CodecError`."""
+    """Decode the value of the record `repairs`. None stands for a missing record, and gives an empty `Repairs`. Raises
+    `CodecError` if the value is malformed."""
     if value is None:
         return Repairs()
     epoch, retired, arrived, made, *asked = unpack_record(value, 5 if len(array(loads_stored(value))) == 6 else 4)
@@ -111,19 +126,23 @@ def unpack_repairs(value: bytes | None) -> Repairs:
 
 
 async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
-    """Before a group serves its frozen copy again, although a retired group may have served a later one: lift the shard's
-    versions above all from before configuration `num`. Raises `Unavailable`, `Refused`."""
+    """Make `group` give future writes to `shard` higher versions than any key can have had before configuration `num`.
+
+    Call this before a group serves its old, frozen copy of a shard again, if a lost group may have served a later copy.
+    Otherwise a client could see one version with two different values. Raises `Unavailable` or `Refused`.
+    """
     body = await group.command(encode_command(RaiseFloor(first_count(num), shard)), deadline_s=ANSWER_MAX_S)
     if (reply := decode_reply(body, 0)).code is not Code.OK:
         raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
 
 
 def require_no_lost_groups(repairs: Repairs, old: ShardConfig, new: ShardConfig) -> None:
-    """Refuse a change that would wait for a group that is known to be lost."""
+    """Raise `Refused` if the change from `old` to `new` needs a group that is known to be lost, since it would wait
+    forever. Also refuse a joining group that has the number of a retired one."""
     if again := repairs.retired & (new.groups.keys() - old.groups.keys()):
         raise Refused(f"group {min(again)} was given up, and its number is not used again: take another one")
     moving = {gid for pair in zip(old.shards, new.shards, strict=True) if pair[0] != pair[1] for gid in pair}
-    moving |= repairs.left_out & (old.groups.keys() - new.groups.keys())  # it may have any of the missing shards
+    moving |= repairs.left_out & (old.groups.keys() - new.groups.keys())  # a left out group may have any missing shard
     if lost := repairs.lost & moving:
         raise Refused(
             f"this change needs group {min(lost)}, which is lost: run `{command('shardkv recover', min(lost))}` first"

@@ -1,4 +1,8 @@
-"""The record `next` while its shards move: has the change ended or been cancelled, and which INSTALLs may have been sent?"""
+"""While the shards of a change move, this module keeps track of that change in the store, in the record `next`.
+
+It tells the moves whether the change has ended or was cancelled. It also stores for which shards an INSTALL may have been
+sent, the command that lets the new group serve a shard.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ from shardkv.errors import Refused
 
 
 class RunningChange:
-    """The `StoredChange` that runs in `state`. `cancel` cancels it for the given reason, and may raise `Refused`."""
+    """This gives the moves of a change access to that change in the store. It implements `StoredChange` for the change that
+    runs in `state`. The argument `cancel(reason)` must cancel the change, and may raise `Refused` if it has ended."""
 
     def __init__(
         self,
@@ -35,12 +40,13 @@ class RunningChange:
         self._turn = trio.Lock()
 
     def expect_installs(self, shards: Iterable[int]) -> None:
-        """These shards are probed. The next record names them, too."""
+        """Announce that these shards will soon be installed, so that the next `record_install` stores them all in one
+        write. Their new groups must already have answered the probe, the first call of a move."""
         self._asked.update(shards)
 
     async def _read(self) -> None:
-        """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since
-        the last read."""
+        """Read the change from the store again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was
+        cancelled since the last read."""
         state = await self._records.read_state()
         change, num = state.running, self._change.config.num
         if change is None or change.config.num != num:
@@ -50,7 +56,8 @@ class RunningChange:
         self._change, self._state = change, state
 
     async def check(self, group: ShardGroup) -> None:
-        """See `StoredChange`."""
+        """Check whether it is still worth waiting for a group that does not answer or refuses. Raises `ChangeOver` if the
+        change has ended, and `ChangeOutdated` if it was cancelled or the group has reported new addresses."""
         await self._read()
         if isinstance(group, RetiredGroup):
             return
@@ -58,7 +65,9 @@ class RunningChange:
             raise ChangeOutdated(f"group {group.gid} has new addresses")
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """See `StoredChange`."""
+        """Cancel the change for the reason `why`, because the new group of this shard has not taken it for too long. This
+        then raises `ChangeOutdated` or `ChangeOver`. It only returns, without a cancel, if that group may already serve the
+        shard."""
         await self._read()
         if shard not in self._change.installs:
             with suppress(Refused):
@@ -66,7 +75,9 @@ class RunningChange:
             await self._read()
 
     async def record_install(self, shard: int) -> None:
-        """See `StoredChange`. Shards that arrive while a record is written share the next one."""
+        """Store that an INSTALL may be sent for this shard, after which its new group may serve it. Shards that ask while a
+        write is under way share the next write. Raises `ChangeOver` if the change has ended, and `ChangeOutdated` if it was
+        cancelled."""
         self._asked.add(shard)
         async with self._turn:
             while shard not in self._change.installs:

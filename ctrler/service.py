@@ -1,12 +1,12 @@
-"""The controller as a service of group 0, and the process of a controller peer.
+"""This module connects the `Controller` to the network: it answers requests, and runs the process of a controller peer.
 
-Each peer of group 0 has a `ControllerService`. The one that leads answers requests. It first finishes the change that
-its predecessor left, if there is one. Then it carries out the queued changes one after another, and cleans up
-between them and while they wait.
+Each peer of group 0 has a `ControllerService`, and the one that leads the group does the work. It first finishes the change
+that the previous leader left unfinished, if there is one. Then it carries out the queued changes one after another. Between
+changes, and while a change waits, it *cleans up*: it deletes moved shards at their old groups.
 
-**The rule**: a controller can stop anywhere. If it loses leadership during a change, it drops the work and replies
-MAYBE, which means "ask again". The next leader continues from the store. The request id of a change makes it safe to
-ask again.
+**The rule**: a controller can stop anywhere. If it loses leadership during a change, it drops the work and replies MAYBE,
+which means "ask again". The next leader continues from the stored records. The request id of a change makes it safe to ask
+again.
 """
 
 from __future__ import annotations
@@ -106,25 +106,33 @@ from shardkv.replies import OK_FIELDS, decode_reply, number_of, reason_of, versi
 from shardkv.store.engine import ReadTxn
 
 CLEAN_S = 2.0
-"""How often an unfinished cleanup is tried again."""
+"""If some moved shards could not be deleted at their old groups, the leader tries again after this many seconds."""
 CLEAN_MAX_S = 10.0
-"""If a group does not answer, the pause doubles up to this. A shard that the group keeps may be frozen until then."""
+"""While a group does not answer the cleanup, the pause between tries doubles, up to this many seconds. A shard that returns
+to that group after a cancelled change may stay frozen until the next try."""
 IDLE_S = 10.0
-"""How often a leader without work looks for a change that another controller may have left."""
+"""An idle leader looks this often, in seconds, for an unfinished change that another controller may have stored."""
 SERVING_MAX = 16
-"""How many questions of one program, for example for the history, are answered at the same time."""
+"""The leader works on at most this many requests of one access token at a time, such as requests for the history. Further
+ones are told to try later. Changes and the requests of administrators are not limited by this."""
 
 REPLACED = "another controller leads now; ask again"
 _FINISH, _CLEAN, _IDENTIFY = "finish a change", "clean up", "give identities"
 
 
 def _record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
+    """Return the value of the controllers' record `key` in this view of the store, or None if there is no such record."""
     reply = decode_reply(machine.read(view, Method.GET, [key.encode()]), OK_FIELDS[Method.GET])
     return versioned_of(reply).value if reply.code is Code.OK else None
 
 
 def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster: bytes = b"") -> Routing:
-    """The configuration and the addresses, read from one view of the store."""
+    """Read what clients need to find a shard from one view of the controllers' store: the current configuration, the next
+    one while a change runs, and the groups' addresses.
+
+    `shards` is the cluster's number of shards, and `cluster` is its id; addresses that another cluster stored are ignored.
+    Raises `CodecError` if a record is damaged.
+    """
     record = partial(_record, machine, view)
     value = record(CURRENT)
     current = ShardConfig.initial(shards) if value is None else unpack_config(value)
@@ -143,7 +151,13 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
 
 
 class ControllerService:
-    """The controller of one peer; see `shardkv.peer.host.Service`. For `log` see `shardkv.failures.contain`."""
+    """This service runs on each controller peer. It answers the requests to the controllers, and while its peer leads, it
+    carries out the changes of the configuration. It implements `shardkv.peer.host.Service`.
+
+    `group` and `machine` are the peer's Raft node and the state machine that holds the records. `not_leader(leader)` makes
+    the reply that redirects a client. `on_event` gets events for the peer's log, and `log` gets the internal errors of
+    requests (`shardkv.failures.contain`). `Controller` describes the arguments that it shares with this class.
+    """
 
     def __init__(
         self,
@@ -169,7 +183,7 @@ class ControllerService:
         self.shards = shards
         self._cluster = cluster
         self._used_groups: dict[int, dict[str, str]] = {}
-        """The addresses of the peers that have called, if their groups have had shards."""
+        """This maps each group whose peers have told this controller that it once held shards to those peers' addresses."""
         self.controller = Controller(
             LocalStore(group, machine),
             group_of,
@@ -190,18 +204,20 @@ class ControllerService:
         self._wall_ms, self._on_event, self._log = wall_ms, on_event, log
         self._queue: ChangeQueue[Call] = ChangeQueue(is_gone=lambda call: call.request.gone)
         self._wake = trio.Event()
+        """This event ends the leader's idle wait, when a new change is queued or a group reports its addresses."""
         self._reported = trio.Event()
-        """A group has reported its addresses while a change runs."""
+        """A group's report of its addresses sets this, so that the cleanup beside a running change tries again at once."""
         self._reporting: set[int] = set()
-        """The groups of which a report is being stored."""
+        """These are the numbers of the groups for which a report of addresses is being stored right now."""
         self._pause_s = CLEAN_S
         self._tasks: trio.Nursery | None = None
         self._serving: Counter[bytes] = Counter()
-        """How many requests of each token have a task."""
+        """This counts, for each access token, the requests that a task is answering right now."""
         self._state_is_current = False
-        """This peer leads, and its own state has everything that earlier leaders wrote."""
+        """This is true while this peer leads and has applied everything that earlier leaders wrote. It can then answer
+        frequent requests from its own state, without asking a majority."""
         self._bugs: dict[str, str] = {}
-        """Which of the leader's own work has met a bug the last time, and the reason."""
+        """This maps each of the leader's own jobs, such as "clean up", to the internal error of its last run, if any."""
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -223,13 +239,13 @@ class ControllerService:
         if isinstance(request, Query) and request.num is None:
             self._query(call)
         elif isinstance(request, ListTokens) and self._state_is_current:
-            # Every peer asks for them every two seconds. If a majority had to confirm each of these reads, the
+            # Every peer asks for the tokens every two seconds. If a majority had to confirm each of these reads, the
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
             call.read(self.group, self._tokens, call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and (self._state_is_current or self._is_retired(request.gid)):
             call.read(self.group, partial(self._standing, request), call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
-            # Every peer asks the followers, too. `Node.leader` would end the group's idle time for each of them.
+            # Every peer asks the followers, too. Calling `Node.leader` would wake the idle group each time.
             call.reply(self._not_leader(self.group.core.state.leader))
         elif self._tasks is None or not self.group.is_leader():
             call.reply(self._not_leader(self.group.leader()))
@@ -240,7 +256,9 @@ class ControllerService:
             call.start(self._tasks, self._serve, request, call)
 
     def _not_leader(self, leader: int | None) -> list[Any]:
-        """With the epoch, if there is one: see `shardkv.client.controller_caller`."""
+        """Make the reply that redirects a client to the peer `leader`, or says that no leader is known. Controllers that
+        come from a rebuild add their epoch, so that clients can tell them from the old ones
+        (`shardkv.client.controller_caller`)."""
         epoch = self.past(self.group.view).epoch
         return [*self._to_leader(leader), epoch] if epoch else self._to_leader(leader)
 
@@ -279,18 +297,25 @@ class ControllerService:
         return unpack_repairs(_record(self.machine, view, REPAIRS))
 
     def past(self, view: ReadTxn) -> OwnPast:
-        """See `shardkv.peer.host.Service`."""
+        """Return the controllers' epoch, the generation number that a rebuild raises, from this view of the peer's state.
+        The epoch is 0 if there is no configuration yet, or if the records are damaged."""
         with suppress(CodecError):
             if _record(self.machine, view, CURRENT) is not None:
                 return OwnPast(self._repairs(view).epoch)
         return OwnPast()
 
     def broken(self) -> str:
-        """See `shardkv.peer.host.Service`."""
+        """Describe which of the leader's own jobs fail because of a bug, for the peer's health. The text is empty if none
+        does."""
         return "; ".join(f"it cannot {work}: {why}" for work, why in self._bugs.items())
 
     def _standing(self, request: GetStanding, view: ReadTxn) -> list[Any]:
-        """The reply to STANDING. It is never BAD_REQUEST, by which peers know the controllers of earlier releases."""
+        """Make the reply to a peer's regular STANDING request: the controllers' epoch, the number of the configuration,
+        whether the peer's group is retired, and the access tokens. If the peer says that its group has held shards,
+        remember that.
+
+        The reply is never BAD_REQUEST, from which peers would conclude that the controllers run an earlier release.
+        """
         gid = request.gid
         if request.addresses is not None:
             known = [*self._used_groups.get(gid, {}).items(), *request.addresses.items()]
@@ -382,8 +407,12 @@ class ControllerService:
         return [int(Code.OK)]
 
     async def _take_report(self, gid: int, names: dict[str, str]) -> list[Any]:
-        """One of a group at a time. Its peers start together, and repeat their reports while a commit is slow. All of these
-        would write the same record, and each one that loses would cost an entry and try again."""
+        """Store the addresses that a peer reports for its group, and return the reply. If another report of the same group
+        is being stored, the peer is told to try later.
+
+        A group's peers start together, and repeat their reports while a commit is slow. All those reports would write the
+        same record, and each one that lost the race would cost a log entry and try again.
+        """
         if gid in self._reporting:
             return error(Code.LATER)
         self._reporting.add(gid)
@@ -426,7 +455,8 @@ class ControllerService:
         return [int(Code.OK), [list(repair) for repair in posted.made], sorted(posted.retired)]
 
     async def _cancel(self, wanted: int | bytes, accept_loss: bool) -> int:
-        """Cancel the change with this number, or of this request. A repeat has the same answer, and no further effect."""
+        """Cancel the change that `wanted` names, by its number (an int) or by its request id (bytes). Returns the change's
+        number, or 0 if it had not begun. Repeating the call gives the same answer, and has no further effect."""
         state = await self.controller.read_state()
         if isinstance(wanted, int):
             last = state.running.config if state.running else state.current  # a recovery may skip numbers
@@ -469,7 +499,7 @@ class ControllerService:
     async def _request_state(self, request_id: bytes) -> tuple[str, int, str]:
         """Find out what became of a request for a change. Returns its `RequestState`, the number of its configuration (0 if
         it has none), and the reason if it was cancelled."""
-        state = await self.controller.read_state()  # first: if the change ends now, its outcome is found
+        state = await self.controller.read_state()  # read first, so that a change which ends now shows in its outcome
         change = state.running
         outcome = await self.controller.records.outcome_of(request_id)
         if outcome is not None:
@@ -480,6 +510,7 @@ class ControllerService:
         return RequestState.WAITS if waits else RequestState.UNKNOWN, 0, ""
 
     async def _status(self) -> dict[str, Any]:
+        """Collect the dictionary of the reply to STATUS. The docstring of `shardkv.ctrler.api` describes its keys."""
         status = await self.controller.status()
         pending = "" if status.next else PENDING_WORK_TEXT.get(await self.controller.pending_rebuild_or_restore(), "")
         now = trio.current_time()
@@ -505,8 +536,12 @@ class ControllerService:
         }
 
     async def _guarded(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
-        """The reply of `work`, or the error reply for its exception. `what` is the request, or names the leader's own work.
-        Also after a bug that is only dropped: a stored change would otherwise end each controller that takes it up."""
+        """Run `work`, and return its reply. If it raises an exception, return the matching error reply instead.
+
+        `what` is the client's call, or the name of one of the leader's own jobs, such as "clean up". An exception that
+        comes from a bug is logged, and fails only this work. If it ended the peer, a stored change that triggers the bug
+        would end each controller that takes it up.
+        """
         replies: list[list[Any]] = []
         bug = ""
         try:
@@ -529,7 +564,8 @@ class ControllerService:
     # --- the work of the leader --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until the peer ends. It works only while the peer leads."""
+        """Do the leader's work whenever this peer leads, and cancel that work when it stops leading. This runs until the
+        peer ends."""
         while True:
             if not self.group.is_leader():
                 self._drop_queue()
@@ -551,8 +587,9 @@ class ControllerService:
                 call.reply(reply)
 
     async def _lead(self) -> None:
-        """Finish the change that the last leader left. Then carry out the queue, one change at a time, and clean up
-        when the queue is empty."""
+        """Do the leader's work, until this task is cancelled. First finish the change that the previous leader left
+        unfinished. Then carry out the queued changes one at a time, and delete moved shards at their old groups whenever
+        the queue is empty."""
         current: int | None = await self._finish_running()
         self._state_is_current = True
         while True:
@@ -572,7 +609,8 @@ class ControllerService:
                 current = await self._finish_running()
 
     async def _finish_running(self) -> int:
-        """If a change is unfinished, finish it. Returns the number of the current configuration."""
+        """Finish the stored change if it is unfinished, and try again until that succeeds. Returns the number of the
+        configuration that is in force afterwards."""
         last_logged = ""
         while (reply := decode_reply(await self._with_cleanup(self._init, _FINISH), 1)).code is not Code.OK:
             if reason_of(reply) != last_logged:
@@ -582,8 +620,9 @@ class ControllerService:
         return number_of(reply)
 
     async def _with_cleanup(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
-        """As `_guarded`, and clean up after earlier changes meanwhile. A change may wait for hours, and a group that comes
-        back must hear soon which shards it has lost or kept."""
+        """Run `work` and return its reply or error reply, as `_guarded` does. Meanwhile, keep cleaning up after earlier
+        changes. A change may wait for hours, and a group that comes back must soon be told which shards to delete or to
+        serve again."""
 
         async def clean() -> None:
             while True:
@@ -603,7 +642,9 @@ class ControllerService:
         return [int(Code.OK), (await self.controller.init_controller()).current.num]
 
     async def _identify(self, deadline_s: float) -> list[Any]:
-        """A group gets its identity with its first shard. These are left: those of an upgrade, a rebuild or a restore."""
+        """Give an identity to each group of the configuration that has none yet (`shardkv.ctrler.identities`), and return
+        an OK reply. A group usually gets its identity with its first shard, so this is needed only after an upgrade, a
+        rebuild or a restore."""
         if gids := await self.controller.directory.groups_without_identity():
             await with_each(gids, lambda gid: self.controller.directory.identify(gid, deadline_s))
         return [int(Code.OK)]
@@ -614,8 +655,8 @@ class ControllerService:
         return [int(Code.OK), clean]
 
     async def _change(self, queued: QueuedChange[Call]) -> bool:
-        """Carry out one change, and reply to everybody who asked. If the work ends early, they are told to ask again.
-        Returns False if the change may still be unfinished."""
+        """Carry out one queued change, and reply to all calls that asked for it. If the work is interrupted, they are told
+        to ask again. Returns False if the change may still be unfinished."""
         reply = error(Code.MAYBE, REPLACED)
         try:
             reply = await self._with_cleanup(partial(self._carry_out, queued.request), queued.calls[0])
@@ -671,7 +712,8 @@ def _withdraw(name: str, grants: dict[str, Grant]) -> None:
 
 
 def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False) -> None:
-    """Create the directory of a controller peer; see `create_peer`. Raises `CannotOpen` if it exists."""
+    """Create the data directory of a new controller peer, as `settings` describe it. `recover_to` and `forming` are passed
+    on to `create_peer`. Raises `CannotOpen` if the directory exists already."""
     if settings.is_kvsrv:
         create_kvsrv(settings, KvMachine())
     else:
@@ -679,8 +721,12 @@ def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *
 
 
 def configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
-    """The configuration in a view of the store, for people: its number, its text, and the next number while a change
-    runs. If the records are damaged, `damaged` says why. The peer starts nevertheless, and refuses requests."""
+    """Describe the configuration in a view of the controllers' store, for logs and for `shardkv inspect`.
+
+    The result has the keys `num`, `json` (the configuration as text) and `next` (the number of the running change, or
+    None). If the records are damaged, this raises nothing, and the key `damaged` says why. Such a peer still starts, but
+    refuses requests.
+    """
     try:
         routing = read_routing(KvMachine(), view, shards)
     except CodecError as problem:
@@ -690,7 +736,8 @@ def configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
 
 
 def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCaller]:
-    """A function that returns clients of groups. They are kept, so that each remembers its group's leader."""
+    """Return a function that gives a client of a group, from the group's number and addresses. The function reuses its
+    clients, so that each of them remembers which peer leads its group."""
     known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
     rng = SystemRandom()
 
@@ -706,7 +753,8 @@ def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCalle
 async def run_controller(
     settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
 ) -> None:
-    """Run a controller peer until `stop` is set."""
+    """Run a controller peer with these settings, until `stop` is set. `on_event` gets the events for the peer's log. A
+    simulation passes `hardware` to replace the real machine."""
 
     def make_service(replica: Replica, server: GroupServer) -> ControllerService:
         return ControllerService(

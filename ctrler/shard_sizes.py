@@ -1,4 +1,5 @@
-"""How large the shards of a change are. One STATUS of a group answers this for all its shards."""
+"""This module finds out how large the shards of a change are, which decides how each is copied. One STATUS call to a group
+gives the sizes of all its shards, so the answer is cached."""
 
 from __future__ import annotations
 
@@ -19,11 +20,13 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.replies import ShardStatus, statuses_of
 
 FRESH_S = 10.0
-"""For how long a group's answer is used."""
+"""The sizes of a group's shards are cached for this many seconds, before the group is asked again."""
 
 
 class ShardSizes:
-    """Asks the sources of one change. The sizes are estimates: no safety depends on them."""
+    """This asks the old groups of a change how large their shards are, and caches the answers. The sizes are only
+    estimates, and no safety depends on them. While a group is unreachable, `stored` is asked whether the change still
+    runs."""
 
     def __init__(self, stored: StoredChange) -> None:
         self._stored = stored
@@ -32,8 +35,12 @@ class ShardSizes:
         self._turns: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
 
     async def status_of(self, group: ShardGroup, shard: int) -> ShardStatus | None:
-        """None if the peer that answers does not hold the shard, for example because it lags. Waits for an unreachable
-        group. Raises as `StoredChange.check`."""
+        """Return the size and the state of a shard at `group`, from the cache if that is fresh. Returns None if the peer
+        that answered does not hold the shard, for example because it lags.
+
+        This waits for an unreachable group. Meanwhile it raises `ChangeOver` if the change ends, and `ChangeOutdated` if
+        the change is cancelled or the group gets new addresses.
+        """
         async with self._turns[group.gid]:
             if trio.current_time() >= self._until.get(group.gid, -inf):
                 rows = await self._ask(group)
@@ -42,11 +49,12 @@ class ShardSizes:
         return self._known[group.gid].get(shard)
 
     async def frozen_first(self, moves: Sequence[Move]) -> list[Move]:
-        """The moves, beginning with the shards that an earlier controller has frozen: their clients wait. Of those, the last
-        ones come first, since the others are probably installed. This does not wait for an unreachable source."""
+        """Return the moves in the order in which they should run. Shards that an earlier controller has already frozen come
+        first, because their clients are waiting. Among those, the highest shard numbers come first, since the lower ones
+        are probably installed already. This waits only briefly for an unreachable group."""
 
         async def ask(source: ShardGroup) -> None:
-            with suppress(KvError, ChangeOver, ChangeOutdated):  # its moves will meet the same
+            with suppress(KvError, ChangeOver, ChangeOutdated):  # the moves from this group will raise the same error
                 await self.status_of(source, 0)
 
         def place(move: Move) -> int:

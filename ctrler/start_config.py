@@ -1,4 +1,5 @@
-"""The configuration that a controller recovers from its own disk, for the journal line of its start."""
+"""When a controller peer starts, it notes in its journal which configuration it has recovered from its own disk. This
+module works out the number of that configuration."""
 
 from __future__ import annotations
 
@@ -19,8 +20,12 @@ from shardkv.store.overlay import Overlay
 
 
 def config_after(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | None]:
-    """See `shardkv.raftlog.recovery.ConfigAfter`. The effects are thrown away: the peer applies the entries itself only
-    after the start's commit, and maybe together with a leader's."""
+    """Work out which configuration a controller has once the log `entries` are applied to its stored `state`. Returns the
+    number of the current configuration, and the number of the running change or None.
+
+    The entries are applied only in memory, and `state` stays as it is. The peer applies them for real later in its start,
+    possibly together with entries from a leader. This implements `shardkv.raftlog.recovery.ConfigAfter`.
+    """
     machine = KvMachine()
     with state.read() as txn:
         slot, time_ms = read_slot(txn), read_time(txn)

@@ -1,4 +1,5 @@
-"""The cluster's tokens for programs: the record `tokens`."""
+"""This module reads and changes the access tokens that the cluster accepts from programs. The controllers keep them in the
+record `tokens`."""
 
 from __future__ import annotations
 
@@ -11,13 +12,16 @@ from shardkv.peer.tokens import TOKENS_MAX, Grant
 
 
 async def read_tokens(records: Records) -> tuple[Grant, ...]:
-    """The cluster's tokens for programs."""
+    """Read the access tokens that the cluster accepts from programs. Each entry has a name, a role and a hash of the token.
+    The result is empty if no token was ever granted."""
     value, _ = await records.get(TOKENS)
     return () if value is None else unpack_grants(value)
 
 
 async def change_tokens(records: Records, change: Callable[[dict[str, Grant]], None]) -> None:
-    """Let `change` edit the tokens, which are by name, and store the result. It may raise `Refused`."""
+    """Update the access tokens that the cluster accepts. `change` gets them as a dictionary by name, and edits it in place;
+    it is called again if the write has to be retried. Raises `Refused` if `change` does, or if there would be more than
+    `TOKENS_MAX`."""
 
     def changed(value: bytes | None) -> bytes:
         grants = {grant.name: grant for grant in (() if value is None else unpack_grants(value))}

@@ -1,10 +1,11 @@
-"""How the level of a cluster rises (`shardkv.raftlog.levels`).
+"""This module raises the *feature level* of a cluster: the version of the rules by which peers apply their logs
+(`shardkv.raftlog.levels`).
 
 The level of a cluster is that of its controllers. They raise their own first, between two changes, and then that of
 each group. So a change has one level from its beginning to its end, and no group gets ahead of the controllers.
 
-**The rule**: it can stop anywhere. A group that is behind goes on serving its shards by the old rules. It is raised by
-the next upgrade, when it joins, or before a shard moves to it or from it (`shardkv.ctrler.move_calls`).
+**The rule**: an upgrade can stop anywhere. A group at a lower level goes on serving its shards by the old rules. It is raised
+by the next upgrade, when it joins, or before a shard moves to it or from it (`shardkv.ctrler.move_calls`).
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ OWN = remote_step("upgrade.controllers", "the controllers take a higher level")
 GROUP = remote_step("upgrade.group", "a group is told the cluster's level")
 
 GROUP_S = 10.0
-"""How long a group may take. Changes wait meanwhile."""
+"""An upgrade waits this many seconds for a group to raise its feature level. Changes of the configuration wait
+meanwhile."""
 
 
 async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_S) -> None:
-    """Raise the level of one group, if it is lower. Raises `Refused` and `Unavailable`."""
+    """Raise the feature level of one group to `level`, if it is lower. Raises `Refused` if the group cannot take that
+    level, and `Unavailable` if it does not answer within `deadline_s`."""
     GROUP.begin.reach()
     body = await group.call(Method.PEER_UPGRADE, [level], deadline_s=deadline_s, attempt_s=attempt_s)
     try:
@@ -44,21 +47,22 @@ async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_
 
 
 async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float) -> None:
-    """A group is about to join a cluster of this level. Raises `Refused` if it cannot have that level, and `Unavailable`
-    if none of its peers answers."""
+    """Check that a group which is about to join can run at the cluster's feature `level`, and try to raise the group to it.
+    Raises `Refused` if the group's level is higher or cannot be raised, and `Unavailable` if none of its peers answers."""
     group_level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=deadline_s, attempt_s=attempt_s))
     if group_level > level:
         raise Refused(
             f"group {group.gid} is at level {group_level} and the cluster at {level}: run `shardkv upgrade` first"
         )
     if group_level < level:
-        with suppress(Unavailable):  # it has no leader yet, so its first shard raises it
+        with suppress(Unavailable):  # it has no leader yet; its level is then raised before it gets its first shard
             await raise_group(group, level, deadline_s, attempt_s)
 
 
 async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) -> None:
-    """Raise the level of the controllers, then of these groups. No change may run meanwhile. Raises `Maybe` if it must
-    be asked for again, and `Refused`, which names the groups that stay behind."""
+    """Raise the feature level of the controllers (`own`) to `level`, and then that of these groups. No change of the
+    configuration may run meanwhile. Raises `Maybe` if the upgrade must be asked for again, and `Refused` if the controllers
+    or some groups stay at a lower level; the message names them."""
     OWN.begin.reach()
     try:
         await own.raise_to(level)
@@ -69,7 +73,8 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
 
 
 def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
-    """Why a group is not at this level, from its reply to PEER_UPGRADE; "" if it is."""
+    """Turn a group's reply to PEER_UPGRADE into a message that says why the group cannot take the feature `level`. Returns
+    "" if the reply says that it has taken it."""
     if reply.code is Code.OK:
         return ""
     why = reason_of(reply) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"
