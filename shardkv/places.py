@@ -37,6 +37,8 @@ CA_FILE = "ca.crt"
 LOCK_FILE = "lock"
 EPOCH_FILE, RETIRED_FILE, FORKED_FILE = "epoch", "retired", "forked"
 """In the directory of a peer: see `shardkv.peer.standing`."""
+RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX = "rescued-", "unfinished-rescue-"
+"""In the directory of a peer: how the name of a copy of its deleted files begins (`shardkv.peer.rescue`)."""
 LOGS_FOLDER = "logs"
 RUN_FOLDER = "run"
 
@@ -82,6 +84,45 @@ def peer_directories(folder: Path) -> list[Path]:
 def example_peer(directories: Sequence[Path]) -> Path:
     """The one to suggest in a message: if possible a current peer of a shard group, since those have the keys."""
     return max(directories, key=lambda path: min((split_name(path.name) or (-1,))[0], 1))
+
+
+def rescued_copy(directory: Path) -> Path | None:
+    """The newest complete copy that this peer has made of its deleted files, if the peer still lacks one of those files."""
+    with suppress(OSError):
+        for copy in sorted(directory.glob(f"{RESCUED_PREFIX}*"), reverse=True)[:1]:
+            if any(not (directory / file.relative_to(copy)).exists() for file in copy.glob("*/data.mdb")):
+                return copy
+    return None
+
+
+def put_back_text(copy: Path) -> str:
+    """The advice for a peer that has saved its deleted files in the folder `copy`."""
+    return (
+        f"The peer has saved its data in {copy}. Unless the peer has run or was replaced since, move the folders from there "
+        f"into {copy.parent}, in place of any with the same names, and start the peer"
+    )
+
+
+def lost_disk_advice(name: str, folder: Path | None) -> str:
+    """The advice for a peer whose disk is lost. `folder` has its settings file, and is None if the peer has no such file.
+
+    Each command comes with its condition, because only the lost disk knew how many members the group has now."""
+    from shardkv.shell import command  # `get` and `put` load this module
+
+    if folder is None:
+        replace = "move everything out of its directory, and start it with --heal"
+    else:
+        replace = f"run `{command('shardkv peer replace', name, dir=folder)}`"
+    if gid := (split_name(name) or (0,))[0]:
+        recover = command("shardkv recover", gid, from_="SURVIVOR_OR_BACKUP", dir=folder)
+        otherwise = f"`{recover}` takes the shards from another peer's directory or from a backup"
+        otherwise += " (if it is the only group, add --to and a new group's number)"
+    else:
+        renew, rebuild = command("shardkv ctrl renew", dir=folder), command("shardkv ctrl rebuild", dir=folder)
+        otherwise = f"`{renew}` and then `{rebuild}` make new controllers"
+    return (
+        f"If the other peers are a majority of its group, {replace}. If not, as in a group of one or two, {otherwise}"
+    )
 
 
 class Contacts(tuple[str, ...]):

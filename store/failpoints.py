@@ -96,7 +96,7 @@ FAILPOINTS: dict[str, Failpoint] = {}
 OBSERVERS: list[Callable[[Failpoint, object], None]] = []
 """Called with the arguments of each `reach`. This is how a simulation, which has many peers in one process, crashes one, and
 how a real peer of a test gets a slow or failing disk."""
-LAST_WORDS: list[Callable[[str], None]] = []
+LAST_WORDS: list[Callable[[str], object]] = []
 """Called with the name of a failpoint just before it ends the process."""
 
 

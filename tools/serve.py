@@ -13,7 +13,8 @@ The peer writes its events to standard output, one per line. With `--json` they 
     removed     text: its group has removed the peer, which now ends normally
     stopped     nothing else: the peer ended normally
 
-After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal it ends at once.
+After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal it ends at once. Output that nobody
+reads never blocks the peer (`shardkv.peer.output`).
 
 Exit codes: 0 the peer ended normally; 1 a bug, with a traceback; 2 the call or the settings file is wrong; 3 the data
 cannot be used, for example because it is missing, damaged or from another peer; 4 the peer cannot listen on its
@@ -41,6 +42,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import leaves
 from shardkv.peer.first_format import old_data_elsewhere
+from shardkv.peer.output import run_with_queued_output, wait_for_output
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
@@ -116,7 +118,7 @@ PeerKind = Callable[[PeerSettings], tuple[RunPeer, Callable[[PeerSettings], None
 
 
 class EventWriter:
-    """Writes the events of a peer. Errors are ignored: a full disk for logs must not end the peer."""
+    """Writes the events of a peer. Use it inside `run_with_queued_output`, where a write neither blocks nor fails."""
 
     def __init__(self, as_json: bool, name: str = "") -> None:
         self.as_json = as_json
@@ -124,23 +126,29 @@ class EventWriter:
 
     def __call__(self, event: dict[str, Any]) -> None:
         """Write one event."""
+        print(self.line(event), end="", flush=True)  # in one piece: a writer's thread may report a failpoint
+
+    def line(self, event: dict[str, Any]) -> str:
+        """Return the line for an event, with its line break."""
         now = time.time()
         if self.as_json:
             stamped = {"time": int(now * 1000), "monotonic": time.monotonic(), "name": self.name, **event}
             line = json.dumps(stamped, default=_plain, separators=(",", ":"))
         else:
             line = f"{time.strftime('%H:%M:%S', time.localtime(now))}.{int(now * 1000) % 1000:03} {event_text(event)}"
-        with suppress(OSError):
-            print(f"{line}\n", end="", flush=True)  # in one piece: a writer's thread may report a failpoint
+        return f"{line}\n"
 
     def fail(self, text: str, code: int) -> int:
         """Write why the peer ends. Returns the exit code."""
         line = " ".join(text.split())
         if self.as_json:
             self({"event": "error", "text": line, "exit": code})
-        with suppress(OSError):
-            print(f"shardkv serve: {line}", file=sys.stderr, flush=True)
+        print(_error_line(line), end="", file=sys.stderr, flush=True)
         return code
+
+
+def _error_line(text: str) -> str:
+    return f"shardkv serve: {text}\n"
 
 
 def event_text(event: dict[str, Any]) -> str:
@@ -181,6 +189,14 @@ def serve(
     * `host`: runs another kind of peer, for tests.
     """
     report = EventWriter(as_json, file.stem if isinstance(file, Path) else "")
+    run = partial(_check_and_serve, file, report, new, failpoints, host)
+    return run_with_queued_output(run, lambda text: report.line({"event": "trouble", "text": text}), _error_line)
+
+
+def _check_and_serve(
+    file: Path | Mapping[str, str], report: EventWriter, new: bool, failpoints: str | None, host: PeerKind | None
+) -> int:
+    """Read and check the settings, then run the peer. For the arguments see `serve`."""
     if not __debug__:
         return report.fail("python -O removes the assertions that protect the data: run without -O", USAGE)
     if failpoints is None:
@@ -190,6 +206,8 @@ def serve(
         settings = replace(
             settings, view_command=VIEW_COMMAND, export_command=EXPORT_COMMAND, failpoints=failpoints is not None
         )
+        folder = file.absolute().parent if isinstance(file, Path) else None
+        settings = replace(settings, settings_folder=folder, has_file=folder is not None)
         settings.certificate  # noqa: B018  # raises if it cannot be used
     except (SettingsError, OSError, ValueError) as error:
         return report.fail(str(error), USAGE)
@@ -260,7 +278,9 @@ def _serve(
             create(settings)
         elif not has_data(settings.directory):
             first = f"its first start of all needs --new: `{command('shardkv serve --new', file)}`"
-            return report.fail(f"{data_lost_text(settings.name, settings.directory)}; {first}", STORAGE)
+            return report.fail(
+                f"{data_lost_text(settings.name, settings.directory, settings.settings_folder)}; {first}", STORAGE
+            )
         require_database(settings)
         trio.run(_until_told, run, as_on_disk(settings), report)
     except* StoreError as group:
@@ -276,7 +296,7 @@ def _arm(failpoints: str, report: EventWriter) -> str:
     from shardkv.store.failpoints import LAST_WORDS, BadFailpoint, arm
     from shardkv.tools.legacy.names import failpoint_setting
 
-    LAST_WORDS[:] = [lambda point: report({"event": "failpoint", "point": point})]
+    LAST_WORDS[:] = [lambda point: report({"event": "failpoint", "point": point}), lambda point: wait_for_output()]
     try:
         for one in filter(None, failpoints.split(",")):
             arm(failpoint_setting(one))

@@ -5,6 +5,9 @@ server                         takes requests, and replies from the replicated s
 status, admin, metrics         what a peer says about itself
 tokens                         who may call
 disk, first_format             opens, repairs and watches the disk
+open_databases, rescue         notices that the disk's files were deleted, and saves them
+output                         standard output and standard error, which never block
+ports, waiting                 opens ports; those of a peer that has no disk to serve from
 disk_views, exports            the disk for callers that cannot read its files
 shard_views                    a shard as of one moment, for a backup
 past, past_format              the undo log for `inspect`

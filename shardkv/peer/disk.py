@@ -3,6 +3,7 @@
     log/              the peer's promises: its term, its vote, its log
     state/            the applied state, which can be rebuilt
     past/             the recent past, only for `shardkv inspect` (`shardkv.peer.past`)
+    rescued-TIME/     a copy of log/ and state/, made because they were deleted while the peer ran (`shardkv.peer.rescue`)
     state.damaged/    the last damaged state/, kept for people who want to examine it
 
 **The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted
@@ -29,7 +30,7 @@ from typing import Any, Protocol, TypeVar
 import trio
 
 from shardkv.peer.first_format import refuse_old_peer
-from shardkv.places import FORKED_FILE, peer_name
+from shardkv.places import FORKED_FILE
 from shardkv.raftlog.integrity import fork_error
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import StateMachine
@@ -45,7 +46,6 @@ from shardkv.raftlog.storage import (
     state_tables,
 )
 from shardkv.raftlog.types import ZERO, InitialState
-from shardkv.shell import command
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import inheriting_owner, sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
@@ -99,10 +99,11 @@ def open_disk(
     map_bytes: int | None = None,
     config_after: ConfigAfter | None = None,
     alone: bool = False,
+    way_out: str = "",
 ) -> PeerDisk:
     """Open and recover a peer's disk. `stamp` is the one of log/. `damage` says what is wrong with state/, if that is
-    known already. `map_bytes` is the setting, and `alone` is for `recover`. Raises `StoreError`, which says what is wrong
-    and what to do; then nothing is left open."""
+    known already. `map_bytes` is the setting, and `alone` is for `recover`. `way_out` is the advice for a log/ that
+    cannot be repaired. Raises `StoreError`, which says what is wrong; then nothing is left open."""
     path, of_state = directory / "state", replace(stamp, kind="state")
     with ExitStack() as undo:
         try:
@@ -116,7 +117,8 @@ def open_disk(
                 lambda: _renew(path, of_state, machine, map_bytes),
             )
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
-            raise hard_state_lost(error, stamp, directory.parent) from error
+            why = "Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it"
+            raise HardStateLost(". ".join(filter(None, (str(error), why, way_out)))) from error
         undo.pop_all()
     return PeerDisk(log, state, initial)
 
@@ -138,15 +140,6 @@ def stored_fork(directory: Path) -> str:
     except OSError as error:
         raise CannotOpen(f"{directory / FORKED_FILE}: {error.strerror}") from None
     return f"before this start, {seen or 'it saw a fork'}"
-
-
-def hard_state_lost(error: Exception, stamp: Stamp, folder: Path) -> HardStateLost:
-    """The error for a damaged log/, with the way out. `folder` is the cluster's directory."""
-    name = peer_name(stamp.gid, stamp.peer)
-    return HardStateLost(
-        f"{error}. Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it. "
-        f"`{command('shardkv peer replace', name, dir=folder)}` gives it a new disk, which its group fills"
-    )
 
 
 def with_state(
@@ -278,7 +271,7 @@ async def watch_disk(
     trouble: Callable[[str], Any],
     fatal: Callable[[BaseException], Any],
     shrink: Callable[[], Any] = lambda: None,
-    make_room: Callable[[], Any] = lambda: None,
+    before_look: Callable[[], Any] = lambda: None,
     on_free: Callable[[int], Any] = lambda free_bytes: None,
     missing_bytes: Callable[[], int] = lambda: 0,
 ) -> None:
@@ -290,7 +283,7 @@ async def watch_disk(
     * `fatal`: told why the peer must end: a commit does not return, or the directory is gone. Then the function
       returns.
     * `shrink`: called when shrinking an engine would free enough space.
-    * `make_room`: called before each look, so that space which can be freed raises no alarm.
+    * `before_look`: called before each look, for the caller's own checks.
     * `on_free`: told at each look how many bytes the engines can still grow.
     * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).
     """
@@ -299,7 +292,7 @@ async def watch_disk(
     short = ""
     looked = trio.current_time()
     while True:
-        make_room()
+        before_look()
         try:
             spaces = [monitor.look() for monitor in monitors]
             before, short = short, shortage(spaces, missing_bytes()) if spaces else ""

@@ -12,6 +12,7 @@ from random import Random
 from typing import Any
 
 from shardkv.peer.disk import PeerDisk, PeerEngine, PeerWriter, open_disk
+from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.past import PastKeeper
 from shardkv.peer.past_format import FOLDER
 from shardkv.peer.replica import Event, die, wall_ms
@@ -49,8 +50,20 @@ class Hardware:
         PastKeeper(self.past_files(settings), machine.tables, sys.maxsize).trim()  # a start needs free space
         stamp, alone = settings.stamp("log"), len(settings.peers) == 1
         return open_disk(
-            settings.directory, stamp, machine, self.wall_ms(), damage, settings.map_bytes, config_after, alone
+            settings.directory,
+            stamp,
+            machine,
+            self.wall_ms(),
+            damage,
+            settings.map_bytes,
+            config_after,
+            alone,
+            settings.lost_disk_advice(),
         )
+
+    def databases(self, settings: PeerSettings, disk: PeerDisk) -> OpenDatabases:
+        """What notices that the files of this open disk were deleted, and copies them."""
+        return OpenDatabases(settings.directory, (disk.log, disk.state))
 
     def past_files(self, settings: PeerSettings) -> Files:
         """Where the peer keeps its recent past."""

@@ -6,7 +6,7 @@ the host opens a port.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from random import SystemRandom
 from typing import Protocol
 
@@ -25,17 +25,18 @@ from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.metrics import MetricsServer
 from shardkv.peer.open_files import REDIS_CONNECTIONS, allow_files
+from shardkv.peer.ports import access_of, authors_of, listen
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
+from shardkv.peer.rescue import rescue
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
 from shardkv.peer.standing import OwnPast, Standing, refuse_if_retired
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
-from shardkv.raftlog.authors import OPERATOR, PEER
-from shardkv.raftlog.net.access import Access, Role, Token, token_id
-from shardkv.raftlog.net.address import Address, CannotListen, address_text
+from shardkv.raftlog.net.access import Access
+from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.engine import CorruptRecord, ReadTxn
@@ -71,7 +72,7 @@ async def host(
     """Run a replica until `stop` is set, then hand over leadership, write everything to the disk, and close it.
 
     `methods` has the rows of all calls, with those of the service. Returns early if the replica sets its `damage` or
-    `shrink`. Raises `CannotListen` if a port cannot be opened.
+    `shrink`. Raises `CannotListen` if a port cannot be opened, and `StoreError` after a `rescue` of deleted files.
     """
     try:
         with replica.scope:
@@ -80,41 +81,14 @@ async def host(
     except* CorruptRecord as found:
         if not replica.start_over(str(leaves(found)[0])):
             raise
+    gone = replica.gone or replica.databases.gone()  # it may have been stopped just after the deletion
+    if replica.gone or (gone and replica.settings.directory.exists()):
+        await rescue(replica, gone)
     replica.close()
     if replica.damage:
         replica.trouble(replica.damage)
     elif not replica.shrink.is_set():
         replica.on_event({"event": "stopped"})
-
-
-async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitable[None]], address: Address) -> Address:
-    """Start `serve` at the address of this setting. Raises `CannotListen`."""
-    try:
-        bound: Address = await tasks.start(serve, address)
-    except (OSError, UnicodeError) as error:  # the second for a name that no name server may be asked for
-        why = getattr(error, "strerror", None) or error
-        raise CannotListen(f"cannot listen on {address_text(address)}: {why} (the setting `{setting}`)") from error
-    return bound
-
-
-def _verifiers(secret: Token) -> list[bytes]:
-    return [Token(one).verifier for one in (secret.secret, secret.second) if one]
-
-
-def access_of(settings: PeerSettings) -> Access | None:
-    """The tokens that a peer accepts; None if everybody may do everything."""
-    if settings.secret is None:
-        return None
-    peers = dict.fromkeys(_verifiers(settings.secret), Role.PEER)
-    return Access(peers | ({settings.admin: Role.ADMIN} if settings.admin else {}))
-
-
-def _authors_of(settings: PeerSettings) -> dict[bytes, bytes] | None:
-    """What the log calls the tokens of `access_of`, by their ids."""
-    if settings.secret is None:
-        return None
-    peers = dict.fromkeys(map(token_id, _verifiers(settings.secret)), PEER)
-    return peers | ({token_id(settings.admin): OPERATOR} if settings.admin else {})
 
 
 class _Host:
@@ -146,7 +120,7 @@ class _Host:
             replica.machine,
             replica.address_of,
             self._not_for_the_group,
-            _authors_of(settings),
+            authors_of(settings),
             methods=methods,
             log=replica.failed,
         )
@@ -259,10 +233,19 @@ class _Host:
             trouble=replica.trouble,
             fatal=replica.fatal,
             shrink=replica.ask_to_shrink,
-            make_room=replica.make_room,
+            before_look=self._before_look,
             on_free=self._note_free,
             missing_bytes=lambda: sum(writer.missing_bytes() for writer, _ in replica.writers),
         )
+
+    def _before_look(self) -> None:
+        """End the replica if its files are gone. Otherwise free what space it can, so that this space raises no alarm."""
+        replica = self._replica
+        replica.gone = replica.gone or replica.databases.gone()
+        if replica.gone:
+            replica.scope.cancel()
+        else:
+            replica.make_room()
 
     def _note_free(self, free_bytes: int) -> None:
         self._free_bytes = free_bytes

@@ -12,6 +12,7 @@ import trio
 from shardkv.machine.kv_machine import VersionedMachine, kvsrv_tables
 from shardkv.peer.disk import open_shrunk
 from shardkv.peer.kvsrv import KvServer
+from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
@@ -47,6 +48,7 @@ class KvsrvReplica(Replica):
         super().__init__(settings, machine, on_event)
         path = settings.directory / "state"
         self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"), map_bytes=settings.map_bytes)
+        self.databases = OpenDatabases(settings.directory, (self._engine,))
         self._writer = ThreadWriter(self._engine, self.fatal, name="state", reserve=Reserve(self._engine))
         self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)
         with self.reading() as txn:

@@ -52,7 +52,6 @@ from shardkv.raftlog.recovery import ConfigAfter
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import DISK_ID_BITS, ZERO, InitialState, LogId, Mode
 from shardkv.replies import code_in, level_in, reply_array
-from shardkv.shell import command
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 
@@ -163,6 +162,7 @@ class RaftReplica(Replica):
         hardware = hardware or Hardware()
         self._die = hardware.die
         disk = hardware.open(settings, machine, damage, config_after)
+        self.databases = hardware.databases(settings, disk)
         self.boot, self._repaired = disk.initial.boot, disk.initial.repaired
         self._log = hardware.writer(disk.log, "log", self.fatal, stall_s=settings.config.storage_stall_s)
         state = hardware.writer(disk.state, "state", self.fatal)
@@ -449,10 +449,9 @@ class RaftReplica(Replica):
 
     def _with_way_out(self, lost: DiskWasLost) -> DiskWasLost:
         name = self.settings.name
-        way_out = command("shardkv peer replace", name, dir=self.settings.directory.parent)
         return DiskWasLost(
             f"{lost}: the old disk of {name} is lost, with its votes and acknowledged writes. The new one may not vote. "
-            f"`{way_out}` gives it a disk that its group fills"
+            f"{self.settings.lost_disk_advice()}"
         )
 
     async def _watch_members(self) -> None:

@@ -29,6 +29,8 @@ from shardkv.peer.address_book import AddressBook
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import PeerEngine, PeerWriter
 from shardkv.peer.members import GroupMembers
+from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.output import wait_for_output
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog import features
@@ -65,6 +67,7 @@ def die(name: str, on_event: Callable[[Event], None], error: BaseException) -> N
         on_event({"event": "error", "text": text, "exit": FATAL_EXIT})
         sys.stderr.write(text + "\n")
         sys.stderr.flush()
+        wait_for_output()
     finally:
         os._exit(FATAL_EXIT)
 
@@ -81,6 +84,8 @@ class Replica(ABC):
     level: Level
     engines: Sequence[PeerEngine]
     """Its databases. The last one is state/."""
+    databases: OpenDatabases
+    """Tells whether the files of `engines` were deleted, and copies them."""
     writers: Sequence[tuple[PeerWriter, float]]
     """Their writers, each with the seconds that a commit may take. Clients wait for the first one."""
     envelopes: EnvelopeSink | None = None
@@ -103,6 +108,8 @@ class Replica(ABC):
         """Around all tasks of the peer."""
         self.damage = ""
         """What is wrong with state/, if the replica has ended for that. The next one starts with an empty state/."""
+        self.gone: list[str] = []
+        """The databases whose files were deleted or replaced, if the replica has ended for that."""
         self.shrink = trio.Event()
         """Set to end this replica normally. The next one shrinks the files when it opens them."""
         self._failures = Troubles(self.trouble)

@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shardkv.places import peer_name
+from shardkv.places import lost_disk_advice, peer_name
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
@@ -105,6 +105,15 @@ class PeerSettings(Tuning):
     """The command that shows the peer's directory to callers (`shardkv.peer.disk_views`). Empty: none."""
     export_command: tuple[str, ...] = ()
     """The command that writes an export (`shardkv.peer.exports`)."""
+    settings_folder: Path | None = None
+    """The folder of the peer's settings file, for the commands that the peer advises. None: the parent of `directory`."""
+    has_file: bool = True
+    """False if the peer got its settings as options."""
+
+    def lost_disk_advice(self) -> str:
+        """What the operator can do if this peer's log/ is lost."""
+        folder = (self.settings_folder or self.directory.parent) if self.has_file else None
+        return lost_disk_advice(self.name, folder)
 
     @property
     def name(self) -> str:

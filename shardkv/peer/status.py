@@ -29,6 +29,7 @@ class Problem(StrEnum):
     SILENT = "silent"
     PAUSED = "paused"
     EMPTY = "empty"
+    RESCUING = "rescuing"
     TOO_OLD = "too_old"
     CUT_OFF = "cut_off"
     BEHIND = "behind"
@@ -218,7 +219,8 @@ def decode_status(reply: object) -> PeerStatus | None:
 
 class EmptyPeer(NamedTuple):
     """What a peer without a disk says instead (`shardkv.peer.waiting`).
-    `peers` has the addresses of its group, as its settings have them. `nonce` tells its process from any other."""
+    `peers` has the addresses of its group, as its settings have them. `nonce` tells its process from any other. `state` is
+    `RESCUING` if the peer has a disk, but its files were deleted."""
 
     why: str
     cluster: str
@@ -227,12 +229,18 @@ class EmptyPeer(NamedTuple):
     peers: list[str]
     controllers: list[str]
     nonce: bytes
+    state: Problem = Problem.EMPTY
 
 
 def empty_peer_in(reply: Any) -> EmptyPeer | None:
     """None if the reply is not from such a peer."""
     match reply:
-        case [Code.REFUSED, str(why), [str(cluster), int(gid), int(peer), [*peers], [*controllers], bytes(nonce)]]:
+        case [
+            Code.REFUSED,
+            str(why),
+            [str(cluster), int(gid), int(peer), [*peers], [*controllers], bytes(nonce), *more],
+        ]:
             if all(type(at) is str for at in (*peers, *controllers)):
-                return EmptyPeer(why, cluster, gid, peer, peers, controllers, nonce)
+                state = Problem.RESCUING if more[:1] == [Problem.RESCUING] else Problem.EMPTY
+                return EmptyPeer(why, cluster, gid, peer, peers, controllers, nonce, state)
     return None

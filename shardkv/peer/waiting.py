@@ -1,7 +1,11 @@
-"""The ports of a peer that has no disk yet. `shardkv.tools.cluster.procedures.empty_peer` decides whether it gets one.
+"""The ports of a peer that runs, but has no disk from which it could serve.
 
-**The rule**: it takes no message of Raft, answers no call with OK, and writes nothing. So to everybody it is a peer that is
-down. Only those who ask about the peer itself get `[REFUSED, why, who it is]`, and can tell the difference.
+That happens in two cases. The peer's directory is empty, and `shardkv.tools.cluster.procedures.empty_peer` has not yet
+decided that it may create a disk. Or the peer's files were deleted, and `shardkv.peer.rescue` is saving them.
+
+**The rule**: these ports accept no Raft message, answer no call with OK, and write nothing. So to its group and to
+clients the peer looks like one that is down. Only a call about the peer itself gets the reply `[REFUSED, reason,
+identity]`, which `shardkv.peer.status.empty_peer_in` decodes.
 """
 
 from __future__ import annotations
@@ -14,71 +18,94 @@ import trio
 
 from shardkv.client.router import STANDING
 from shardkv.codes import Code, error
-from shardkv.peer.host import access_of, listen
 from shardkv.peer.metrics import ProbeServer
+from shardkv.peer.ports import access_of, listen
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import Problem
 from shardkv.protocol import Method
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_server import TcpServer
 
+EMPTY = "its directory is empty"
+
 
 class Waiting:
-    """Says why the peer waits: in its log, to callers, and to monitors."""
+    """Tells the peer's log, its callers and its monitors why the peer does not serve.
 
-    def __init__(self, settings: PeerSettings, on_event: Callable[[Event], None]) -> None:
+    `on_event` writes to the log. `is_rescuing` is True for a peer that saves its deleted files, and False for an empty
+    one."""
+
+    def __init__(self, settings: PeerSettings, on_event: Callable[[Event], None], *, is_rescuing: bool = False) -> None:
         self._settings = settings
         self._on_event = on_event
-        self.why = "its directory is empty"
-        self.heals = False
-        """The reason is that its group has not agreed to a new disk yet."""
+        self._is_rescuing = is_rescuing
+        self.reason = EMPTY
+        """Why the peer waits, as `shardkv status` and /readyz show it."""
+        self.awaits_replacement = False
+        """Whether the peer has asked its group to accept a new disk (`--heal`), and the group has not agreed yet."""
         self.nonce = os.urandom(16)
-        """By this it knows its own refusal."""
-        self.had_shards: int | None = None
-        """Of a controller: a group that has said so when it called (`shardkv.peer.standing`)."""
+        """A random value in each refusal. When the peer calls its own address, this value proves that it has reached
+        itself."""
+        self.group_with_shards: int | None = None
+        """Only on a controller: the number of a group that has called it and reported that it has held shards
+        (`shardkv.peer.standing`). Such a call proves that the cluster is not new."""
 
-    def because(self, why: str, *, is_empty: bool = True, heals: bool = False) -> None:
-        """This is the reason now."""
-        self.heals = heals
-        if (text := "its directory is empty: " * is_empty + why) != self.why:
-            self.why = text
-            self._on_event({"event": "trouble", "text": text})
+    def set_reason(self, reason: str, *, is_empty: bool = True, awaits_replacement: bool = False) -> None:
+        """Record why the peer waits, and log the reason if it has changed.
+
+        The reason of an empty peer is prefixed with "its directory is empty", unless `is_empty` is False because files have
+        appeared there. `awaits_replacement` sets the attribute of that name."""
+        self.awaits_replacement = awaits_replacement
+        if is_empty and not self._is_rescuing:
+            reason = f"{EMPTY}: {reason}"
+        if reason != self.reason:
+            self.reason = reason
+            self._on_event({"event": "trouble", "text": reason})
 
     async def open(self, tasks: trio.Nursery) -> None:
-        """Listen until the tasks are cancelled. Raises `CannotListen`."""
+        """Open the peer's port, and its metrics port if it has one. Both stay open until `tasks` is cancelled. Raises
+        `CannotListen`."""
         settings = self._settings
         port = TcpServer(
             settings.cluster,
             settings.gid,
             settings.peer,
-            self._for_the_group,
-            about_peer=self._about_the_peer,
+            self._answer_group_calls,
+            about_peer=self._answer_peer_calls,
             access=access_of(settings),
             certificate=settings.certificate,
             encrypt=settings.encrypt,
         )
         if settings.metrics is not None:
-            await listen(tasks, "metrics", ProbeServer(self._reason).serve, settings.metrics)
+            await listen(tasks, "metrics", ProbeServer(self._why_not_ready).serve, settings.metrics)
         await listen(tasks, "listen", port.serve, settings.listen)
 
-    async def _reason(self) -> str:
-        return self.why
+    async def _why_not_ready(self) -> str:
+        return self.reason
 
-    def _for_the_group(self, requests: Sequence[Request]) -> None:
+    def _answer_group_calls(self, requests: Sequence[Request]) -> None:
+        """Answer calls that are addressed to the peer's group. Most get NOT_LEADER, so that the caller tries another peer."""
         for request in requests:
             match request.args:
                 case [int(gid), dict()] if request.method == STANDING:
-                    self.had_shards = gid
-            is_asked = request.method in (Method.PEER_DISK_IDS, Method.PEER_STATUS)
-            request.reply(self._refusal() if is_asked else error(Code.NOT_LEADER, None, None))
+                    self.group_with_shards = gid
+            # A refusal of PEER_DISK_IDS tells the other members that this peer is new, and a rescuing peer is not.
+            says_new = request.method == Method.PEER_DISK_IDS and not self._is_rescuing
+            is_about_peer = says_new or request.method == Method.PEER_STATUS
+            request.reply(self._refusal() if is_about_peer else error(Code.NOT_LEADER, None, None))
 
-    def _about_the_peer(self, requests: Sequence[Request]) -> None:
+    def _answer_peer_calls(self, requests: Sequence[Request]) -> None:
+        """Answer calls that name no group, such as those of `shardkv status`."""
         for request in requests:
             request.reply(self._refusal())
 
     def _refusal(self) -> list[Any]:
+        """The reply that says why the peer waits, and which peer it is."""
         settings = self._settings
         peers = [address_text(at) for at in settings.peers.values()]
-        who = [settings.cluster.hex(), settings.gid, settings.peer, peers, list(settings.controllers), self.nonce]
-        return [int(Code.REFUSED), self.why, who]
+        identity = [settings.cluster.hex(), settings.gid, settings.peer, peers, list(settings.controllers), self.nonce]
+        if self._is_rescuing:  # tools up to 0.8.0 do not match the longer list, so they do not take the peer for empty
+            identity.append(Problem.RESCUING.value)
+        return [int(Code.REFUSED), self.reason, identity]

@@ -94,7 +94,8 @@ def _lines(health: Health) -> Iterator[str]:
             applied = row["applied"][1] if "applied" in row else ""
             role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
             role = "learner" if row["peer"] in group.learners else role
-            yield f"{row['name']:<12} {state_word(row):<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
+            state_and_role = f"{state_word(row):<7} {role}"
+            yield f"{row['name']:<12} {state_and_role:<17} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
             waits = health.empty.get(row["name"]) or health.unresolved.get(row["address"], "")
             if role == "learner" and "role" not in row and not waits:
                 waits = "`shardkv peer add` has asked for it: start it, or give it up with `shardkv peer remove`"

@@ -29,7 +29,7 @@ from shardkv.errors import Maybe, Unavailable
 from shardkv.failures import FAILED
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
-from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, RUN_FOLDER, settings_file, split_name
+from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, RUN_FOLDER, rescued_copy, settings_file, split_name
 from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
@@ -77,6 +77,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
     peer_status,
     peer_statuses,
     shut_down,
+    why_rescuing,
 )
 from shardkv.tools.cluster.remote.present import catch_up, refuse_unlisted
 from shardkv.tools.cluster.remote.running import open_cluster
@@ -253,6 +254,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             highest=max(manifest.groups),
             down=frozenset(down if manifest.local and manifest.published else ()),
             on_disk=on_disk,
+            rescued={name: copy for name, directory in on_disk.items() if (copy := rescued_copy(directory))},
             unstarted=() if manifest.local or manifest.groups[0].created else manifest.groups[0].incarnations,
         )
 
@@ -586,12 +588,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             await process.wait_ended(END_S)
 
     async def _end(self, names: Sequence[str]) -> None:
-        """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL."""
+        """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL. A peer that is saving its
+        deleted files is not killed; `ProcessError` says so."""
         if not names:
             return
         manifest, listed = self.manifest, self.addresses()
         addresses = {name: listed.get(name) or self.address(name) for name in names}  # the second raises
         alive: list[str] = []
+        rescuing: list[str] = []
 
         async def end(name: str, rpc: RpcClient) -> None:
             process = self.process(name)
@@ -604,11 +608,16 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 if await process.wait_ended(END_S):
                     self.tell(f"{name} ended by {number.name}")
                     return
+                if why := await why_rescuing(rpc, addresses[name]):
+                    rescuing.append(f"{name} still runs: {why}")
+                    return
             alive.append(name)
 
         async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(end, name, rpc)
+        if rescuing:
+            raise ProcessError("; ".join(sorted(rescuing)))
         if alive:
             raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(alive))}")
 

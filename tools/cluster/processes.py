@@ -33,7 +33,7 @@ from typing import Any
 
 import trio
 
-from shardkv.places import log_file, pid_file
+from shardkv.places import log_file, lost_disk_advice, pid_file
 from shardkv.store.directory import inheriting_owner, names_in_use
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import KEPT, PEER_MODULES, Start, fork_server
@@ -460,11 +460,10 @@ def is_vacant(directory: Path) -> bool:
     return not os.path.lexists(directory) or (directory.is_dir() and not has_data(directory))
 
 
-def data_lost_text(name: str, directory: Path) -> str:
-    """The message about a peer whose data directory is missing or empty."""
-    from shardkv.shell import command  # `get` and `put` load this module
-
+def data_lost_text(name: str, directory: Path, folder: Path | None = None) -> str:
+    """The message about a peer whose data directory is missing or empty. `folder` has the peer's settings file, and is by
+    default the parent of `directory`."""
     return (
-        f"{name}: its data directory {directory} is missing or empty. If you have it, put it back as it was. If it is lost, "
-        f"run `{command('shardkv peer replace', name, dir=directory.parent)}`. That needs a majority of its group"
+        f"{name}: its data directory {directory} is missing or empty. If you have it, put it back as it was. Otherwise its "
+        f"disk is lost. {lost_disk_advice(name, folder or directory.parent)}"
     )

@@ -10,6 +10,7 @@ from typing import Any
 
 from shardkv.peer.disk import PeerDisk, PeerEngine, with_state
 from shardkv.peer.hardware import Hardware
+from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
@@ -19,7 +20,7 @@ from shardkv.raftlog.recovery import ConfigAfter, recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables
 from shardkv.raftlog.types import InitialState
-from shardkv.store.engine import Writer
+from shardkv.store.engine import StoreError, Writer
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
 from shardkv.tools.sim.disk import SimWriter
@@ -33,6 +34,28 @@ def empty_state(machine: StateMachine) -> MemoryDisk:
     with MemoryEngine(disk).write() as txn:
         fill_state(txn)
     return disk
+
+
+class _SimDatabases(OpenDatabases):
+    """A simulated database is deleted or replaced when its entry in the world's disks is. Its copy is kept there too, as
+    the kind `rescued/log` or `rescued/state`, and fails while the disk has no room for it."""
+
+    def __init__(self, directory: Path, world: SimWorld, host: str, disk: PeerDisk) -> None:
+        super().__init__(directory, ())
+        self._disks, self._host = world._disks, host
+        engines = {"log": disk.log, "state": disk.state}
+        self._opened = {kind: engine.disk for kind, engine in engines.items() if isinstance(engine, MemoryEngine)}
+
+    def gone(self) -> list[str]:
+        """See `OpenDatabases`."""
+        return [kind for kind, disk in self._opened.items() if self._disks.get((self._host, kind)) is not disk]
+
+    async def copy(self) -> Path:
+        """See `OpenDatabases`."""
+        if any(2 * disk.used_bytes > disk.capacity_bytes for disk in self._opened.values()):
+            raise StoreError("the disk has no space for the copy")
+        self._disks.update({(self._host, f"rescued/{kind}"): disk.copy() for kind, disk in self._opened.items()})
+        return self.directory / "rescued"
 
 
 class SimHardware(Hardware):
@@ -82,6 +105,10 @@ class SimHardware(Hardware):
             disks[name, "state"] = empty_state(machine)
 
         return PeerDisk(log, *with_state(log, directory, damage, opened, renew))
+
+    def databases(self, settings: PeerSettings, disk: PeerDisk) -> OpenDatabases:
+        """See `Hardware`."""
+        return _SimDatabases(settings.directory, self._world, self._host.name, disk)
 
     def past_files(self, settings: PeerSettings | None = None) -> MemoryFiles:
         """See `Hardware`."""

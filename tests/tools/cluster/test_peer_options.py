@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer import raft_replica
 from shardkv.peer.disk import open_disk
-from shardkv.peer.host import access_of
+from shardkv.peer.ports import access_of
 from shardkv.peer.waiting import Waiting
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.net.base import Denied
@@ -162,7 +162,7 @@ async def test_a_waiting_peer_takes_both_secrets_and_tells_inspect_why(
     assert {access_of(settings).find(token_id(one.verifier))[1] for one in (OLD, NEW)} == {Role.PEER}
     waiting, address, empty = Waiting(replace(settings, secret=NEW), lambda event: None), settings.address_of(0), {}
     await waiting.open(nursery)
-    waiting.because("of this")
+    waiting.set_reason("of this")
     async with TcpRpcClient(token=settings.secret) as rpc:
         assert await peer_statuses(rpc, {"it": address}, 30, empty=empty) == {} and empty["it"].peer == 0
         with pytest.raises(Denied):  # who borrows the client does not get the second secret

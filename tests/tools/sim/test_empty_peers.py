@@ -401,3 +401,28 @@ def test_the_file_of_a_new_peer_lists_no_more_peers_than_a_real_one_can() -> Non
         assert sorted(settings.membership.peers) == list(range(2, 11))
 
     play(story, replicas=1)
+
+
+def test_a_peer_whose_disks_are_deleted_is_rescuing_until_it_has_a_copy() -> None:
+    async def story(cluster: SimCluster) -> None:
+        group, disks = cluster.group(1), cluster._world._disks
+        name = group.names[0]
+        await trio.sleep(2)
+        log, state = disks.pop((name, "log")), disks[name, "state"]
+        capacity, state.capacity_bytes = state.capacity_bytes, state.used_bytes * 3 // 2
+        await trio.sleep(1.5)
+        stored = log.last_txnid
+        await cluster.client().put("later", b"")
+        health = await status(cluster)
+        assert health.groups[1].problems[0] == {"rescuing": ""} and "no space" in health.empty["server-1-0"]
+        assert [step.kind for step in health.steps] == ["rescuing"] and health.groups[1].survives() == 0
+        assert log.last_txnid == stored and not health.is_fine()
+        state.capacity_bytes = capacity
+        await trio.sleep(3)
+        assert 0 not in group.peers and "files of log/ were deleted" in str(group._died.pop()[1])
+        disks.update({(name, kind): disks.pop((name, f"rescued/{kind}")) for kind in ("log", "state")})
+        group.start(0)
+        group.crash(1)
+        assert await read(cluster) == b"kept"
+
+    play(story)

@@ -10,10 +10,9 @@ from pathlib import Path
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import peer_name
+from shardkv.places import peer_name, put_back_text, rescued_copy
 from shardkv.raftlog.types import NEAR
-from shardkv.shell import command
-from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
+from shardkv.store.directory import DATA_FILE, inheriting_owner, names_in_use, sync_directory
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -62,6 +61,8 @@ def is_empty(directory: Path) -> bool:
 def require_database(settings: PeerSettings) -> None:
     """For a directory that is not empty: raise `CannotOpen`, naming what it has, if the peer's database is missing."""
     directory, database = settings.directory, "state" if settings.is_kvsrv else "log"
+    if (copy := rescued_copy(directory)) and not (directory / database / DATA_FILE).exists():
+        raise CannotOpen(f"{directory / database}/ was deleted. {put_back_text(copy)}")
     if not (directory / database).is_dir():
         names = ["files in lost+found" if name == "lost+found" else repr(name) for name in names_in_use(directory)]
         listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
@@ -106,8 +107,7 @@ def refuse_existing(settings: PeerSettings) -> None:
 def _other_disk_text(settings: PeerSettings, own: int) -> str:
     head = f"{settings.directory} has incarnation {own}, and the settings say {settings.incarnation}"
     if abs(own - settings.incarnation) < NEAR:
-        again = command("shardkv peer replace", settings.name)
-        return f"{head}: this disk was replaced. Put the newer one back, or run `{again}`"
+        return f"{head}: this disk was replaced. Put the newer one back, if you have it. {settings.lost_disk_advice()}"
     if settings.gid:
         return f"{head}: they are of two groups with the number {settings.gid}. Use the file that has made this disk"
     return (

@@ -111,9 +111,9 @@ async def wait_for_disk(
                     disk = await _decide(rpc, settings, waiting)
                     if still_empty():
                         break
-                waiting.because(FILLED, is_empty=False)
+                waiting.set_reason(FILLED, is_empty=False)
             except (_Wait, ClusterError, CallFailed) as why:
-                waiting.because(str(why), heals=isinstance(why, _Heals))
+                waiting.set_reason(str(why), awaits_replacement=isinstance(why, _Heals))
             await trio.sleep(AGAIN_S)
         ports.cancel_scope.cancel()
     return disk
@@ -197,10 +197,10 @@ async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
 
 async def _require_no_past(waiting: Waiting) -> None:
     """New controllers with the old incarnations would take an old disk that comes back for one of their own."""
-    if waiting.had_shards is None:
-        waiting.because(f"it listens for {HEARD_S:g} s whether a group has had shards")
+    if waiting.group_with_shards is None:
+        waiting.set_reason(f"it listens for {HEARD_S:g} s whether a group has had shards")
         await trio.sleep(HEARD_S)
-    if (gid := waiting.had_shards) is not None:
+    if (gid := waiting.group_with_shards) is not None:
         raise _Wait(f"group {gid} has had shards, so the controllers are not founded again: see `shardkv status`")
 
 
@@ -230,7 +230,7 @@ async def _join(
         try:
             await _require_own_address(rpc, settings, waiting, asked, "`shardkv peer add`")
         except _Unreached as why:  # behind NAT, that address may be its own all the same
-            waiting.because(f"{why}. It joins at {address}: start no other machine with this name")
+            waiting.set_reason(f"{why}. It joins at {address}: start no other machine with this name")
     learner = replace(settings, incarnations={**settings.incarnations, peer: incarnation})
     others = [at for other, at in group.addresses.items() if other != peer]
     try:
@@ -242,8 +242,8 @@ async def _join(
 async def _heal(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
     present = await with_present_members(rpc, settings, settings.controllers)
     _require_usable(settings, present.incarnation)
-    if not waiting.heals:  # or the log would get two lines for each try
-        waiting.because(HEALS, heals=True)
+    if not waiting.awaits_replacement:  # or the log would get two lines for each try
+        waiting.set_reason(HEALS, awaits_replacement=True)
     try:
         agreed, at = await agreed_disk(rpc, present, settings.controllers, HEAL_S, lambda line: None)
     except ClusterError as why:

@@ -19,7 +19,7 @@ from shardkv.tools.cluster.remote.unfinished import Step
 
 STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS, Problem.REFUSING})
 """With these a peer still votes, and stores what its leader sends."""
-ABSENT = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY})
+ABSENT = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY, Problem.RESCUING})
 """The peer has not told its status. Each is also a `state` of its row."""
 NOT_REMOVED = (
     "the newest log does not have it as a member, but no peer knows that its removal is committed: keep its files"
@@ -204,7 +204,7 @@ class Health:
     steps: Sequence[Step] = ()
     """What is unfinished."""
     empty: dict[str, str] = field(default_factory=dict)
-    """Why each peer without a disk waits, by its name."""
+    """Why each peer that is empty or rescuing waits, by its name."""
     unreadable: dict[int, str] = field(default_factory=dict)
     """Those of the `unserved` shards that a group serves, but that a client cannot read; with its error."""
     unresolved: dict[str, str] = field(default_factory=dict)

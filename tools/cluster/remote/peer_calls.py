@@ -14,7 +14,7 @@ import trio
 
 from shardkv.codes import Code
 from shardkv.errors import Refused
-from shardkv.peer.status import EmptyPeer, PeerStatus, decode_status, empty_peer_in
+from shardkv.peer.status import EmptyPeer, PeerStatus, Problem, decode_status, empty_peer_in
 from shardkv.places import peer_name
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TurnedAway, Unresolved
@@ -40,7 +40,7 @@ class _Seen(TypedDict):
     peer: int
     address: str
     state: str
-    """running, empty, paused, dead, silent or removed."""
+    """running, empty, rescuing, paused, dead, silent or removed."""
     pid: int | None
     denied: str | None
     """Why the handshake has failed."""
@@ -130,6 +130,16 @@ async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) 
     with suppress(CallFailed):
         return await _status(rpc, address, timeout_s)
     return None
+
+
+async def why_rescuing(rpc: RpcClient, address: str) -> str:
+    """What a peer says while it saves its deleted files (`shardkv.peer.rescue`). Empty for any other peer."""
+    try:
+        await _status(rpc, address, PROBE_S)
+    except CallFailed as failed:
+        if isinstance(failed, _IsEmpty) and failed.peer.state is Problem.RESCUING:
+            return failed.peer.why
+    return ""
 
 
 async def _status(rpc: RpcClient, address: str, timeout_s: float, *, held: bool = False) -> PeerStatus | None:

@@ -212,7 +212,8 @@ class Search:
             row = peer_row(gid, peer, address, status, self._denied.get(address))
             row["pid"] = known.pids.get(row["name"])
             if status is None and (gid, peer) in self.empty:
-                row["state"], row["address"] = "empty", self.empty[gid, peer][0]
+                row["address"], waiting = self.empty[gid, peer]
+                row["state"] = waiting.state.value
             elif peer not in members:
                 row["state"] = "removed"
             elif address in known.paused:

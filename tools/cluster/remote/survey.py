@@ -179,6 +179,7 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
         controllers={row["name"]: row["address"] for row in groups[0].members},
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),
+        rescuing=frozenset(row["name"] for row in health.rows if row["state"] == "rescuing"),
         returned=returned,
         unstarted=() if have_run else told.unstarted,
     )

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.places import settings_file, split_name
+from shardkv.places import put_back_text, settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.common.recovery_text import BegunRecovery
@@ -65,6 +65,10 @@ class Situation:
     empty: frozenset[str] = frozenset()
     """The peers that wait with an empty directory (`shardkv.tools.cluster.procedures.empty_peer`). They have no
     settings files."""
+    rescuing: frozenset[str] = frozenset()
+    """The peers that still have to copy their deleted files (`shardkv.peer.rescue`)."""
+    rescued: Mapping[str, Path] = field(default_factory=dict)
+    """The copies that peers have made of their deleted files, by the names of the peers that still lack these files."""
     returned: Mapping[str, str] = field(default_factory=dict)
     """The names of peers that answer though they were given up, by their addresses."""
     levels: Mapping[int, int] = field(default_factory=dict)
@@ -98,6 +102,11 @@ def unfinished(now: Situation) -> list[Step]:
             f"peers that were given up answer: {peers}. Stop them, and keep them off: what clients write there is lost"
         )
         steps.append(Step("returned", text))
+    if now.rescuing:  # all other advice must wait, since it may stop these peers
+        text = f"{', '.join(sorted(now.rescuing))}: still copying deleted files. Do not kill such a peer: it exits by itself"
+        return [*steps, Step("rescuing", text, is_due=False)]
+    for name, copy in sorted(now.rescued.items()):
+        steps.append(Step("rescued", f"files of {name} were deleted. {put_back_text(copy)}", is_due=False))
     if (first := _first_keys(now)) is not None:
         return [*steps, first]
     if now.stopped:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
-from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
+from shardkv.places import MANIFEST_FILE, RESCUED_PREFIX, peer_name, settings_file, split_name
 from shardkv.shell import command
 from shardkv.store.directory import names_in_use
 from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
@@ -109,7 +109,9 @@ def scope_of(paths: Iterable[Path]) -> Scope:
 
 
 def _peers_in(path: Path) -> list[Path]:
-    return [] if _is_peer(path) else [one for one in _children(path) if _is_peer(one) or _is_named(one)]
+    """A copy that a peer has rescued counts only if it is given by its own path."""
+    children = [] if _is_peer(path) else _children(path)
+    return [one for one in children if (_is_peer(one) or _is_named(one)) and not one.name.startswith(RESCUED_PREFIX)]
 
 
 def _machines(path: Path, depth: int) -> Iterator[Path]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.places import log_file, peer_name, split_name
+from shardkv.places import log_file, peer_name, put_back_text, rescued_copy, split_name
 from shardkv.raftlog.types import REPAIRED, ZERO
 from shardkv.shell import command
 from shardkv.store.directory import DATA_FILE
@@ -70,6 +70,8 @@ def _cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
 def _advice(disk: Disk, group: Group | None, kind: str, whole: bool) -> str:
     repair = f"`{command('shardkv inspect repair', disk.place, 'NEW')}` copies what is readable."
     named = split_name(by_its_name(disk.place).name) is not None
+    if copy := rescued_copy(disk.place):
+        return f"{put_back_text(copy)}."
     if group is None and whole and not named:
         return "No peer has a directory of this name. If it is a copy, move it elsewhere, and inspect again."
     if is_folder(disk.place / "state") and not is_folder(disk.place / "log"):

@@ -26,7 +26,7 @@ from shardkv.config import NSHARDS
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.peer.first_format import refuse_old_peer
-from shardkv.places import example_peer, peer_directories, peer_name
+from shardkv.places import example_peer, peer_directories, peer_name, rescued_copy
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_slot, state_tables
 from shardkv.store.data_file import (
@@ -85,6 +85,8 @@ def _paths(directory: Path) -> dict[str, Path]:
         raise NotThere(
             f"{directory} is the directory of a cluster: give that of one peer, such as {example_peer(peers)}"
         )
+    if "log" not in found and (copy := rescued_copy(directory)):
+        raise NotThere(f"{directory}: its databases were deleted, and the peer has saved them in {copy}")
     if not found:
         raise NotThere(f"{directory} is not the directory of a peer: it has no state/")
     refuse_old_peer(directory)

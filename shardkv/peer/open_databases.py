@@ -1,0 +1,39 @@
+"""The databases that a running peer has open: are they still those in its directory, and how are they saved if not?
+
+`shardkv.peer.rescue` decides what the peer does then.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import trio
+
+from shardkv.peer.disk import PeerEngine
+from shardkv.places import RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.rescue import OpenPlaces, copy_databases
+
+
+class OpenDatabases:
+    """The databases of a peer on a real disk. Create it after they are opened, since opening may replace their files."""
+
+    def __init__(self, directory: Path, engines: Sequence[PeerEngine]) -> None:
+        self.directory = directory
+        self._engines = [engine for engine in engines if isinstance(engine, LmdbEngine)]
+        self._places = {engine.path.name: OpenPlaces(engine.path) for engine in self._engines}
+
+    def gone(self) -> list[str]:
+        """The names of the databases, "log" or "state", of which a file was deleted, moved or replaced."""
+        return [name for name, places in self._places.items() if places.are_gone()]
+
+    async def copy(self) -> Path:
+        """Copy all databases into a new folder in the peer's directory, and return that folder. Their writers must be closed.
+        Raises `OSError` or `StoreError`, and may then be called again."""
+        target = self.directory / f"{RESCUED_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        unfinished = self.directory / f"{UNFINISHED_RESCUE_PREFIX}{os.getpid()}"
+        await trio.to_thread.run_sync(copy_databases, self._engines, unfinished, target, abandon_on_cancel=True)
+        return target

@@ -1,0 +1,70 @@
+"""What a peer does when its log/ or state/ was deleted or replaced while it ran.
+
+The peer's open files still have all its data, and may be the last copy: one wrong `rm` can reach every peer of a group.
+So the peer stops serving, copies both databases into a new folder in its directory, and then exits.
+
+**The rule**: until the copy is durable, the peer exits only after a second signal, or if its whole directory is gone.
+Meanwhile it takes no part in Raft, and its ports only tell why (`shardkv.peer.waiting`).
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import NoReturn
+
+import trio
+
+from shardkv.peer.disk import store_fork
+from shardkv.peer.replica import Replica
+from shardkv.peer.waiting import Waiting
+from shardkv.places import put_back_text
+from shardkv.raftlog.net.address import CannotListen
+from shardkv.store.engine import StoreError
+
+FIRST_TRY_S = 0.25
+"""The pause before the copy. An `rm -r` of the whole directory can end in this time, and would fail if a new folder
+appeared."""
+RETRY_S = 2.0
+"""The pause after a copy has failed."""
+
+
+async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
+    """Save the databases of a replica that no longer runs. `gone` names those whose files were deleted or replaced.
+
+    It tries until a copy succeeds, and then raises the `StoreError` with which the peer ends."""
+    cause = f"files of {' and '.join(f'{name}/' for name in gone)} were deleted, moved or replaced while the peer ran"
+    for writer, _ in replica.writers:
+        writer.close()
+    waiting = Waiting(replica.settings, replica.on_event, is_rescuing=True)
+    waiting.set_reason(f"{cause}. It has stopped serving, and copies its open files: do not kill it")
+    async with trio.open_nursery() as ports:
+        with suppress(CannotListen):  # the copy matters more
+            await waiting.open(ports)
+        copy = await _copy(replica, waiting, cause)
+        ports.cancel_scope.cancel()
+    replica.close()
+    if copy is None:
+        raise StoreError(f"{replica.settings.directory} is gone: No such file or directory")
+    raise StoreError(f"{cause}. {put_back_text(copy)}")
+
+
+async def _copy(replica: Replica, waiting: Waiting, cause: str) -> Path | None:
+    """Return the folder with the copy, or None if the peer's whole directory is gone."""
+    directory = replica.settings.directory
+    await trio.sleep(FIRST_TRY_S)
+    while True:
+        try:
+            try:
+                directory.stat()
+            except FileNotFoundError:
+                return None
+            if forked := replica.forked():  # the file that remembers this may be deleted too
+                store_fork(directory, forked)
+            return await replica.databases.copy()
+        except (OSError, StoreError) as error:
+            waiting.set_reason(
+                f"{cause}, and it cannot copy its open files into {directory}: {getattr(error, 'strerror', None) or error}. "
+                "It keeps trying. Do not kill it: these files may be the last copy of its data"
+            )
+        await trio.sleep(RETRY_S)

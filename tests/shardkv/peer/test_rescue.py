@@ -1,0 +1,269 @@
+"""A peer whose log/ or state/ is deleted while it runs stops serving, saves its open files, and exits."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+
+import shardkv
+from shardkv.ctrler.service import create_controller, run_controller
+from shardkv.errors import leaves
+from shardkv.peer import disk, rescue
+from shardkv.peer.replica import FATAL_EXIT
+from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
+from shardkv.protocol import Method
+from shardkv.store import rescue as copying
+from shardkv.store.engine import StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.space import SEEMS_FULL
+from shardkv.store.stamp import Stamp
+from shardkv.tools.cluster import local
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
+from shardkv.tools.cluster.remote import peer_calls
+from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from tests.support import clusters
+from tests.support.cli import call
+from tests.support.waiting import LIMIT_S, eventually, until
+
+
+class Peer:
+    """A lone controller in the test's process."""
+
+    def __init__(self, folder: Path, store: str) -> None:
+        self.manifest = Layout(ctrl_peers=1, store=store).local_manifest()
+        self.settings = self.manifest.settings(folder, 0, 0)
+        self.directory, self.address = self.settings.directory, self.manifest.controllers[0]
+        self.events, self.stop, self.error = [], trio.Event(), None
+        create_controller(self.settings)
+
+    async def run(self) -> None:
+        try:
+            await run_controller(self.settings, on_event=self.events.append, stop=self.stop)
+        except* StoreError as errors:
+            self.error = str(leaves(errors)[0])
+
+    def has_said(self, words: str) -> bool:
+        return any(words in str(event) for event in self.events)
+
+
+@asynccontextmanager
+async def running(folder: Path, store: str = "kvraft"):
+    """The block ends when the peer has ended."""
+    peer = Peer(folder, store)
+    with trio.fail_after(LIMIT_S):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(peer.run)
+            await eventually(lambda: peer.has_said("leader"))
+            yield peer
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    monkeypatch.setattr(disk, "LOOK_S", 0.02)
+    monkeypatch.setattr(rescue, "FIRST_TRY_S", 0)
+    monkeypatch.setattr(rescue, "RETRY_S", 0.02)
+
+
+def put_a_copy_in_place(path: Path) -> None:
+    shutil.copy(path, path.with_name("copy"))
+    path.with_name("copy").replace(path)
+
+
+ACCIDENTS = {
+    "log": ("kvraft", lambda peer: shutil.rmtree(peer / "log")),
+    "state": ("kvraft", lambda peer: (peer / "state").rename(peer / "moved")),
+    "replaced": ("kvraft", lambda peer: put_a_copy_in_place(peer / "log/data.mdb")),
+    "lock": ("kvraft", lambda peer: (peer / "log/lock.mdb").unlink()),
+    "kvsrv": ("kvsrv", lambda peer: (peer / "state/data.mdb").unlink()),
+}
+
+
+@pytest.mark.parametrize("accident", ACCIDENTS)
+async def test_a_peer_saves_its_databases_and_names_the_copy(tmp_path, accident):
+    store, happen = ACCIDENTS[accident]
+    async with running(tmp_path, store) as peer:
+        happen(peer.directory)
+    (copy,) = peer.directory.glob("*rescue*")
+    assert f"saved its data in {copy}." in peer.error and not peer.has_said("'stopped'")
+    assert sorted(path.parent.name for path in copy.glob("*/data.mdb")) == ["log", "state"][store == "kvsrv" :]
+
+
+async def test_a_peer_that_is_stopped_before_its_next_look_saves_them_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(disk, "LOOK_S", 1e6)
+    async with running(tmp_path) as peer:
+        await trio.testing.wait_all_tasks_blocked()
+        shutil.rmtree(peer.directory / "log")
+        peer.stop.set()
+    assert str(rescued_copy(peer.directory)) in peer.error
+
+
+async def test_deleting_what_a_peer_does_not_need_is_harmless(tmp_path):
+    async with running(tmp_path) as peer:
+        for name in ("past", "state.damaged", "replaced", "rescued-20260101T000000Z"):
+            (peer.directory / name).mkdir(exist_ok=True)
+            (peer.directory / name).rename(tmp_path / name)
+        peer.stop.set()
+    assert peer.error is None and peer.has_said("'stopped'")
+
+
+async def test_a_peer_ends_without_a_copy_if_its_whole_directory_goes_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(copying, "disk_free", lambda path: 0)
+    async with running(tmp_path) as peer:
+        shutil.rmtree(peer.directory / "log")
+        await eventually(lambda: peer.has_said("cannot copy"))
+        peer.directory.rename(tmp_path / "away")
+    assert f"{peer.directory} is gone" in peer.error and not peer.directory.exists()
+
+
+async def test_a_peer_that_cannot_copy_stays_alive_and_says_why(tmp_path):
+    async with running(tmp_path) as peer, network(peer.manifest.cluster, peer.manifest.token) as rpc:
+        SEEMS_FULL.append(lambda: True)
+        try:
+            shutil.rmtree(peer.directory / "log")
+            await eventually(lambda: peer.has_said("cannot copy"))
+            peer.stop.set()
+            waiting = {}
+            await peer_statuses(rpc, {"it": peer.address}, LIMIT_S, empty=waiting)
+            ((_, told),) = waiting.items()
+            assert told.state == "rescuing" and "MiB of free space" in told.why and "empty" not in told.why
+            reply = await rpc.call(peer.address, Method.PEER_DISK_IDS, [], gid=0, timeout_s=LIMIT_S)
+            assert told.why not in reply, "its group would take it for a new peer"
+            assert peer.error is None and not list(peer.directory.glob("*rescue*"))
+        finally:
+            SEEMS_FULL.pop()
+    assert str(rescued_copy(peer.directory)) in peer.error
+
+
+def test_an_interrupted_copy_never_looks_complete(tmp_path, monkeypatch):
+    paths, seen = [tmp_path / kind for kind in ("log", "state")], []
+    for path in paths:
+        LmdbEngine.create(path, ["meta"], Stamp(path.name, b"c" * 16, 1, 0, 1), lambda txn: None)
+    copy_one = copying._copy
+
+    def copy_and_look(engine, folder):
+        copy_one(engine, folder)
+        seen.append([str(file.relative_to(tmp_path)) for file in sorted(tmp_path.glob("*/*/data.mdb"))])
+        if len(seen) == 2:
+            raise OSError("the disk fails")
+
+    monkeypatch.setattr(copying, "_copy", copy_and_look)
+    with (
+        closing(LmdbEngine.open(paths[0], ["meta"], None)) as log,
+        closing(LmdbEngine.open(paths[1], ["meta"], None)) as state,
+    ):
+        with pytest.raises(OSError, match="the disk fails"):
+            copying.copy_databases([log, state], tmp_path / "unfinished", tmp_path / "rescued")
+        assert seen[1] == ["unfinished/log.new/data.mdb", "unfinished/state.new/data.mdb"]
+        assert sorted(tmp_path.iterdir()) == paths
+        state.fence()  # as after a damaged record
+        copying.copy_databases([log, state], tmp_path / "unfinished", tmp_path / "rescued")
+    assert sorted(path.name for path in (tmp_path / "rescued").iterdir()) == ["log", "state"]
+
+
+@pytest.mark.parametrize(
+    ("name", "folder", "wanted", "unwanted"),
+    [
+        ("server-1-0", Path("etc"), "`shardkv recover 1 --from SURVIVOR_OR_BACKUP --dir etc`", "ctrl"),
+        ("server-0-0", Path("etc"), "`shardkv ctrl renew --dir etc`", "recover"),
+        ("server-1-0", None, "--heal", "peer replace"),  # that command needs a settings file
+    ],
+)
+def test_the_advice_for_a_lost_disk_fits_the_kind_of_peer(name, folder, wanted, unwanted):
+    advice = lost_disk_advice(name, folder)
+    assert advice.startswith("If the other peers are a majority") and wanted in advice and unwanted not in advice
+
+
+def do(line: str, code: int = 0) -> str:
+    words = [sys.executable, "-m", "shardkv", *line.split()]
+    done = subprocess.run(words, env=child_environment(), capture_output=True, text=True, timeout=3 * LIMIT_S)
+    assert done.returncode == code, done.stdout + done.stderr
+    return " ".join((done.stdout + done.stderr).split())
+
+
+@pytest.fixture
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    yield Path("shardkv-data")
+    call("down")
+
+
+def delete_databases(*peers: Path) -> None:
+    """Returns when the peers have exited."""
+    for path in (peer / kind for peer in peers for kind in ("log", "state")):
+        shutil.rmtree(path)
+    for peer in peers:
+        until(lambda peer=peer: not is_locked(pid_file(peer.parent, peer.name)))
+        assert f'"exit":{FATAL_EXIT}' in log_file(peer.parent, peer.name).read_text()
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_every_key_comes_back_from_the_copies_of_a_whole_group(in_a_folder):
+    do("up --detach --ctrl-peers 1 --groups 1")
+    values, peers = {b"key/%d" % n: b"%d" % n * n for n in range(300)}, sorted(in_a_folder.glob("server-1-?"))
+    with shardkv.connect_sync(in_a_folder, deadline_s=LIMIT_S) as kv:
+        kv.put_many(values)
+    delete_databases(*peers)
+    copies = [rescued_copy(peer) for peer in peers]
+    for line, code in (("status", 1), ("inspect shardkv-data", 1), ("up --detach", 3)):
+        assert f"{copies[0]}. Unless" in do(line, code)
+    assert str(copies[0]) in do("backup none.backup --from shardkv-data", 3)
+    assert "300 keys" in do(
+        "backup all.backup --from shardkv-data/server-0-0 " + " ".join(f"--from {copy}" for copy in copies)
+    )
+    for copy in copies:
+        for kind in ("log", "state"):
+            (copy / kind).rename(copy.parent / kind)
+    do("up --detach")
+    with shardkv.connect_sync(in_a_folder, deadline_s=LIMIT_S) as kv:
+        assert {key: value for key, value, *_ in kv.scan()} == values
+
+    # One peer alone is replaced, and its copy stays where the peer has said.
+    delete_databases(peers[0])
+    copy = rescued_copy(peers[0])
+    do("peer replace server-1-0")
+    assert (copy / "log/data.mdb").exists() and rescued_copy(peers[0]) is None
+    until(lambda: call("status").exit_code == 0)
+    assert "rescued" not in do("inspect shardkv-data")
+
+
+@pytest.mark.process
+@pytest.mark.slow
+async def test_stopping_a_peer_does_not_kill_it_before_it_has_a_copy(tmp_path, monkeypatch):
+    async with clusters.running(tmp_path / "cluster", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
+        directory, process = cluster.folder / "server-1-0", cluster.process("server-1-0")
+        (obstacle := directory / f"{UNFINISHED_RESCUE_PREFIX}{process.pid()}").touch()
+        shutil.rmtree(directory / "log")
+        await eventually(lambda: "cannot copy" in process.log_file.read_text())
+        with (
+            monkeypatch.context() as patch,
+            pytest.raises(ProcessError, match=r"server-1-0 still runs: .* cannot copy"),
+        ):
+            patch.setattr(local, "END_S", 0.2)
+            patch.setattr(peer_calls, "PROBE_S", LIMIT_S)
+            await cluster.stop("server-1-0")
+        obstacle.unlink()
+        assert await process.wait_ended(LIMIT_S) and rescued_copy(directory)
+        process.log_file.write_text("")  # the error in it is expected
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_the_advice_to_a_lone_peer_works(in_a_folder):
+    do("up --detach --ctrl-peers 1 --groups 1 --replicas 1")
+    for line in ("put greeting hello", "backup last.backup", "peer stop server-1-0"):
+        do(line)
+    os.truncate(in_a_folder / "server-1-0/log/data.mdb", 5000)
+    advice = re.search("group of one or two, `shardkv (.*?)`", do("peer start server-1-0", 3))[1]
+    do(advice.replace("SURVIVOR_OR_BACKUP", "last.backup") + " --to 2 --yes")
+    assert do("get greeting") == "hello"
