@@ -235,6 +235,7 @@ def _accidents(run: Runner) -> None:
         f"get {peer} {key} --through-log",
         f"history {peer} {key}",
         f"history killed-in-a-move {key}",
+        "history killed-in-a-move",
         f"log {peer} --outcomes",
         f"sessions {peer} --through-log",
     ):

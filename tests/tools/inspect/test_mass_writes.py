@@ -55,7 +55,8 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
     with in_this_process():
         found = mass_write(KEYS[-1])
         assert [found[name] for name in ("kind", "keys", "groups", "whole")] == [kind, 60, [1, 2], True]
-        scan, saving = run("history", tmp_path, KEYS[-1])[1].splitlines()[-1].split(" > ")
+        scan, saving = found["command"].split(" > ")
+        assert found["command"] in run("history", tmp_path, KEYS[-1])[1].splitlines()
         assert saving == "before.part && mv before.part before.jsonl"
         code, out, said = run(*shlex.split(scan)[2:])
         assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS, "good")
@@ -124,9 +125,8 @@ def test_a_pause_ends_a_load_unless_it_waited_for_a_leader(busy) -> None:
 
 
 @pytest.mark.slow
-def test_the_recipe_finds_the_accident_among_the_batches_of_an_application(busy) -> None:
-    page = (Path(__file__).parents[3] / "docs/operating/point-in-time.md").read_text()
-    choice = next(line for line in page.splitlines() if line.endswith("> save.sh")).split("|", 1)[1].split(">")[0]
+def test_the_recipe_of_version_0_8_still_finds_the_accident_among_the_batches_of_an_application(busy) -> None:
+    choice = "grep -A1 'mass delete of 2 keys' | grep '^shardkv'"
     with in_this_process():
         history = run("history", busy, KEYS[1])[1]
         chosen = subprocess.run(["sh", "-c", choice], input=history, capture_output=True, text=True, check=True).stdout

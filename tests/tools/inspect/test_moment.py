@@ -279,7 +279,10 @@ def test_the_recipe_undoes_a_mass_delete_and_an_overwrite_in_a_running_cluster(u
         kv.put("u/lock", holder, ttl=600)  # as if it were still held
         assert call("delete", "--prefix", "u/", "--dir", folder).exit_code == 0
         kv.put_many({"u/t": b"bad", "u/later": b"stays"}, check=True)
-        words = shlex.split(pasted := call("inspect", "history", folder, "u/99").stdout.splitlines()[-1])
+        look = shlex.split(call("inspect", "history", folder, "u/99").stdout.splitlines()[-1])
+        lines = call(*look[1:]).stdout.splitlines()
+        delete = next(at for at, line in enumerate(lines) if "delete: removed" in line)
+        words = shlex.split(pasted := next(line for line in lines[delete:] if line.startswith("shardkv")))
         at = words[words.index("--at") + 1]
         subprocess.run(["sh", "-c", f"{shlex.quote(sys.executable)} -m {pasted}"], cwd=tmp_path, check=True)
         assert "u/lock" in file.read_text()

@@ -33,7 +33,7 @@ SECTIONS = {
     "What happened": {
         "verdict": ("verdict_commands:verdict", "Say what is wrong, why, and what to do. DIR alone does the same."),
         "log": ("peer_commands:log", "Show the log of a cluster or of a peer in words."),
-        "history": ("state_commands:history", "Show who changed a key, and when."),
+        "history": ("history_commands:history", "Show who changed a key, or list all recent writes to undo some."),
         "timeline": ("group_commands:timeline", "Show what the peers did, and when."),
         "lost": ("lost_commands:lost", "List the committed writes that the cluster has lost."),
     },

@@ -1,4 +1,4 @@
-"""`shardkv inspect get | scan | sessions | history | replay`: a peer's state, now and at other indexes of its log."""
+"""`shardkv inspect get | scan | sessions | replay`: a peer's state, now and at other indexes of its log."""
 
 from __future__ import annotations
 
@@ -6,32 +6,24 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterable
-from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from shardkv.config import MAX_SHARDS
 from shardkv.places import PEER_PREFIX, example_peer, peer_directories
-from shardkv.shell import command
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.ask.scope import is_folder, scope_of
+from shardkv.tools.inspect.ask.scope import is_folder
 from shardkv.tools.inspect.phrases import STORED_STATE
-from shardkv.tools.inspect.read.table import HEADER, Screen, Table
 from shardkv.tools.inspect.times import FORMS
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, is_text, legible, safe
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
-
-if TYPE_CHECKING:
-    from shardkv.tools.inspect.ask.mass_writes import MassWrite
-    from shardkv.tools.inspect.ask.peer_history import KeyHistory
 
 SHORT = 64
 """The most characters of a value in a line of several values."""
@@ -306,92 +298,6 @@ def _session_line(row: Row) -> str:
 def _reply_text(reply: Row) -> str:
     text = safe(" ".join([reply["code"], *(_short(str(field)) for field in reply["fields"])]))
     return text if reply["tick"] is None else f"{text} (tick {reply['tick']})"
-
-
-# --- history ---------------------------------------------------------------------------------------------------------
-
-
-@click.command()
-@DIRECTORY
-@click.argument("key", metavar="KEY")
-@EXPORT
-@HEX
-@SHARDS
-@json_option
-def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards: int | None, as_json: bool) -> None:
-    """Show who changed a key, and when: each operation on it, what it did, and the moves of its shard.
-
-    DIR is the directory of a cluster or of one peer. In a cluster, the key is followed from group to group. What an
-    operation did is found by applying the log, and the exports that the peer has kept, or the one in --export. The last
-    lines say what is not known. The exit code is 1 if a corrupt log, state or export is the reason; other gaps leave it
-    at 0. For an entry that is not known to be committed, it shows what the entry would do.
-
-    In a cluster, it ends with the mass deletes and loads that it can infer, and commands that save the keys from before them.
-
-    \b
-    Example: shardkv inspect history shardkv-data greeting
-    --json: one object per line: first peer at through_log stored, as of `get`, key shard first last commit start (the
-    state that the log was applied to), in a cluster of the peer that has the key now; then for each operation: peer
-    index term operation (its number in the entry) time_ms committed fate (whether it is committed: yes no unknown)
-    applied client seq token (from level 3 on) by (the token in words) command and its fields, text, outcome: null if it is
-    not known, or effect (applied none duplicate refused, null if not known) code fields tick version_after told_by
-    (replay session) text; last: present (the stored key) and now (after the committed log), both as of `get`, limits
-    [text] damaged mass_writes [{kind (delete load) client keys prefix (hex) groups first_ms last_ms whole command}].
-    """
-    from shardkv.tools.inspect.ask.peer_history import Question
-    from shardkv.tools.inspect.judge.key_history import key_history  # which takes long to load
-
-    found = key_history(directory, Question(bytes.fromhex(key_hex(key, in_hex)), in_hex, export, shards))
-    scope = scope_of([directory])
-    if unread := [*scope.aside, *scope.beside]:
-        way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
-        warn(f"not read: {', '.join(map(str, unread))}. {way}")
-    undos = [(one, _undo(one, directory)) for one in found.mass_writes]
-    if as_json:
-        *rows, end = found.rows()
-        end["mass_writes"] = [asdict(one) | {"command": undo} for one, undo in undos]
-        show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
-    else:
-        screen = Screen(whole=in_hex, fold=True)
-        name = directory.absolute().name
-        for lines in _history_lines(found, is_old_disk=name == INSIDE or name.endswith((REPLACED, REMOVED))):
-            click.echo(screen.text(lines))
-        for one, undo in undos:
-            click.echo(screen.text(f"-- the key was part of {one.text}. This saves the keys from before it:"))
-            click.echo(undo)  # not folded, so that it can be pasted
-    sys.exit(NEGATIVE if found.damaged else 0)
-
-
-def _undo(write: MassWrite, directory: Path) -> str:
-    in_hex = not is_text(prefix := bytes.fromhex(write.prefix))
-    shown = write.prefix if in_hex else prefix.decode()
-    scan = command("shardkv inspect scan", directory, at=write.before, prefix=shown or None, hex=in_hex, json=True)
-    return f"{scan} > before.part && mv before.part before.jsonl"  # a rerun fails once the past has expired
-
-
-def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
-    from shardkv.tools.inspect.judge.key_history import what_concerns_the_key
-
-    yield f"-- {found.head['key']}, shard {found.head['shard']}"
-    rows = list(what_concerns_the_key(found.operations))
-    yield HEADER if rows else "-- no operation on it was found"
-    table, peer = Table(), None
-    for row in rows:
-        if row["peer"] != peer:
-            peer = row["peer"]
-            yield f"-- in the log of {peer}"
-        operation = {name: value for name, value in row.items() if name != "shard"}
-        yield table.lines({**row, "fate": "", "operations": [operation]})
-    if hidden := len(found.operations) - len(rows):
-        yield f"-- not shown: {counted(hidden, 'internal step')} of its shard (--json has all)"
-    if found.now is None:
-        yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
-    else:
-        if found.now["at"][1] > found.head["last"]:
-            yield f"-- the log grew while it was read: operations after index {found.head['last']} may be missing"
-        when = "now" if found.now["state"] == "serving" and not is_old_disk else "on this disk"
-        yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
-    yield from (safe(f"-- not known: {limit}") for limit in found.limits)
 
 
 def _path(path: Path | None) -> str | None:

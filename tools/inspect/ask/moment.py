@@ -197,9 +197,9 @@ class _Directories:
             if gid in used:
                 found.limits += group.limits()
                 found.notes += group.notes(found.header.began_ms)
-        places = {gid: list(group.disks) for gid, group in self._groups.items() if gid not in self._without}
-        places |= {gid: [] for gid in self._controllers.owners if gid and gid not in places}
-        for one in mass_writes_at(places, at_ms, self._question.keys) if at_ms else ():
+        histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}
+        groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
+        for one in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys) if at_ms else ():
             found.notes.append(f"this time is in the middle of {one.text}. Only to undo that, use {one.before}")
         if self._question.with_undecided:
             found.notes += self._token_notes(found.header)

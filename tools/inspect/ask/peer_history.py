@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from shardkv.tools.inspect.ask.beside import AtHand
-from shardkv.tools.inspect.ask.mass_writes import MassWrite
 from shardkv.tools.inspect.ask.reader import ask, maybe
+from shardkv.tools.inspect.ask.runs import RunList
 from shardkv.tools.inspect.phrases import token_words
 from shardkv.tools.inspect.words import Row, key_meant
 
@@ -26,7 +26,8 @@ class Question:
 class KeyHistory:
     """An answer, as the objects of `inspect history --json`. `present` is the key in the stored state, and `now` after all
     entries that are certainly committed, None if that cannot be computed. `limits` say what is not known, and `damaged`
-    that damage is among the reasons. Of one peer, `unknown` counts the entries that it cannot replay."""
+    that damage is among the reasons. Of one peer, `unknown` counts the entries that it cannot replay. Of a cluster,
+    `writes` has the runs of writes to all keys."""
 
     head: Row
     operations: list[Row]
@@ -35,7 +36,7 @@ class KeyHistory:
     limits: list[str] = field(default_factory=list)
     damaged: bool = False
     unknown: int = 0
-    mass_writes: list[MassWrite] = field(default_factory=list)
+    writes: RunList | None = None
 
     def rows(self) -> list[Row]:
         """All its objects."""

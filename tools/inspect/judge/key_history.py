@@ -18,12 +18,12 @@ from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
-from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_writes_of
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
 from shardkv.tools.inspect.ask.reader import Unreadable, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
 from shardkv.tools.inspect.judge.timeline import Configuration, configurations
+from shardkv.tools.inspect.judge.write_list import runs_of_peers
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, key_meant
 
@@ -91,17 +91,14 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     limits += [limit for found in had.values() for limit in found.limits]
     operations = list(_expiring_once(row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))))
     _place_live_copies(operations)
-    mass: list[MassWrite] = []
+    writes = None
     if 0 not in groups:
         known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
         limits += _groups_lacking(known, groups, owner.head["shard"])
         limits += _name_recoveries(known, operations, owner.head["shard"])
-        newest = sorted(heads, key=lambda place: heads[place].last, reverse=True)
-        serving = {*gids, *(known[-1].shards if known else ())} - {0}
-        disks = {gid: [at for at in newest if heads[at].gid == gid] for gid in serving}
-        mass = mass_writes_of(disks, question.key, operations)
+        writes = runs_of_peers(heads, known, question.shards, key=question.key)
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
-    return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged, mass_writes=mass)
+    return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged, writes=writes)
 
 
 def _place_live_copies(operations: list[Row]) -> None:

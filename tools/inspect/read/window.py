@@ -15,9 +15,9 @@ from shardkv.peer.past_format import FOLDER, Checkpoint, Kind, Piece, checkpoint
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_time
 from shardkv.raftlog.types import ZERO, Entry, LogId
-from shardkv.store.engine import CorruptRecord, ReadTxn
+from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.overlay import Overlay
+from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.read.directory import NotThere, OpenPeer, View
 from shardkv.tools.inspect.read.shard_count import shard_count
@@ -60,7 +60,20 @@ class Window:
         with suppress(OSError, CorruptRecord):
             stored = checkpoint(self.view.state, self.view.machine.tables)
             for piece in pieces_before(DiskFiles(self._peer.directory / FOLDER), stored):
-                yield piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds])
+                yield self._put_away(piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds]))
+
+    def _put_away(self, piece: Piece) -> Piece:
+        """The form in which a piece is kept until `_fetch` needs its frames. `SpillingWindow` overrides both."""
+        return piece
+
+    def _fetch(self, piece: Piece) -> Piece:
+        return piece
+
+    def _overlay(self, state: Readable) -> Overlay:
+        return Overlay(state)
+
+    def limit_memory(self, state: WriteTxn) -> None:
+        """Call this between entries with the view of a player. This class keeps everything in memory."""
 
     def _back_to(self, index: int) -> list[Piece]:
         """The pieces to undo for a state at or before this index, or else all that there are."""
@@ -114,7 +127,7 @@ class Window:
         for piece in reversed(self._back_to(first - 1)):
             if piece.before.at.index < last:
                 with _decoding():
-                    yield from (entry for entry in piece.entries() if first <= entry.index <= last)
+                    yield from (entry for entry in self._fetch(piece).entries() if first <= entry.index <= last)
 
     @contextmanager
     def player_at(self, index: int) -> Iterator[Player]:
@@ -127,20 +140,22 @@ class Window:
             for entry in entries(player.at.index + 1, index):
                 need_shards(self._peer, self._shards, entry)
                 player.play(entry)
+                self.limit_memory(player.view)
             if player.at.index != index:
                 raise NotThere(f"index {index} is not in the log: it ends at {player.at.index}")
             yield player
 
     def _empty(self) -> Player:
-        return Player(self.view.machine, MemoryEngine(MemoryDisk(self._tables)), ZERO, bounded=False)
+        return Player(self.view.machine, self._overlay(MemoryEngine(MemoryDisk(self._tables))), ZERO, bounded=False)
 
     def _undone(self, pieces: list[Piece]) -> Player:
         machine, at = self.view.machine, self._before(pieces).at
-        state = Overlay(OneView(self.view.state, self._tables))
+        state = self._overlay(OneView(self.view.state, self._tables))
         with _decoding():
             for piece in pieces:
-                for table, rows in piece.rows():
+                for table, rows in self._fetch(piece).rows():
                     state.restore(table, rows)
+                    self.limit_memory(state)
         applied, _, state_hash = read_applied(state)
         can_hash = state_hash and (self._shards is not None or not self._peer.stamp.gid)
         if pieces and (applied != at or (can_hash and state_hash != machine.state_hash(state))):

@@ -1,0 +1,222 @@
+"""`inspect history` without a key lists every write as part of a run, and says what the list lacks."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import subprocess
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+import shardkv
+from shardkv.testing import ProcessCluster
+from shardkv.tools.cluster.files.settings import need_manifest
+from shardkv.tools.inspect.read import spilling_window
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.directories import write_directories
+from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
+from shardkv.tools.sim.world import simulate
+from tests.tools.inspect.helpers import in_this_process, run
+
+pytestmark = pytest.mark.slow
+
+COUNTS = ("created", "overwritten", "removed")
+
+
+def played(folder: Path, story, *, replicas: int = 1, seed: int = 1) -> Path:
+    """Run `story(world, cluster)` on two groups, and write their directories."""
+
+    async def body(world) -> None:
+        cluster = SimCluster(world, controllers=1, replicas=replicas, shards=4, service=True)
+        for gid in (0, 1, 2):
+            cluster.group(gid).start()
+        await cluster.controller_client().init({gid: cluster._servers(gid) for gid in (1, 2)}, deadline_s=30.0)
+        await story(world, cluster)
+        await trio.sleep(1)
+        write_directories(cluster._raft_groups(), folder)
+
+    simulate(body, seed=seed)
+    return folder
+
+
+def listed(*arguments: object) -> tuple[list[dict], dict]:
+    with in_this_process():
+        code, out, said = run("history", *arguments, "--json")
+    assert code == 0, said
+    *runs, end = map(json.loads, out.splitlines())
+    return runs, end
+
+
+def text(*arguments: object) -> str:
+    with in_this_process():
+        return run("history", *arguments)[1]
+
+
+def totals(runs: list[dict]) -> list[int]:
+    return [sum(one[name] for one in runs) for name in COUNTS]
+
+
+def saved(command: str) -> dict[str, str]:
+    """What a printed command saves. A real shell splits it into words."""
+    line = command.removesuffix(" > before.part && mv before.part before.jsonl")
+    words = subprocess.run(["sh", "-c", f"printf '%s\\0' {line}"], capture_output=True, text=True, check=True).stdout
+    with in_this_process():
+        code, out, said = run(*words.split("\0")[2:-1])
+    assert code == 0, said
+    return {row.get("key"): row["value"] for row in map(json.loads, out.splitlines())}
+
+
+async def accident(kv, rng: Random, made: Counter) -> None:
+    """A load or a delete, perhaps small, paused, interrupted or repeated. `made` counts what the replies say it did."""
+    folder, first = rng.choice("ab"), rng.randrange(40)
+    keys = [f"{folder}/{number:02}" for number in range(first, first + rng.choice((1, 3, 30)))]
+    size, deletes = rng.choice((1, 2, 10) if len(keys) < 10 else (5, 10)), rng.random() < 0.4
+    batches = [keys[at : at + size] for at in range(0, len(keys), size)]
+    for batch in batches[: rng.randint(1, len(batches))] + batches * rng.randrange(2):
+        if deletes:
+            versions = await kv.delete_many(batch, check=True, deadline_s=300)
+            made[folder, "removed"] += sum(map(bool, versions.values()))
+        else:
+            await kv.put_many(dict.fromkeys(batch, b"bad"), check=True, deadline_s=300)
+            made[folder, "written"] += len(batch)
+        await trio.sleep(rng.choice((0, 0, 0, 0.5, 4, 11)))
+    with pytest.raises(shardkv.KvError):
+        await kv.put(keys[0], b"refused", version=1 << 60, deadline_s=300)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_counts_of_random_accidents_add_up_to_the_writes_that_were_made(tmp_path, monkeypatch, seed: int) -> None:
+    if seed:  # as for a past that is too large for memory
+        monkeypatch.setattr(spilling_window, "MEMORY_BYTES", 5000)
+    rng, made = Random(seed), Counter()
+
+    async def story(world, cluster) -> None:
+        control = cluster.controller_client()
+        # Peers 0 and 1 come back with a snapshot. So only peer 2 has the beginning of group 1, and only they have the end.
+        for started, crashed in (((), (0,)), ((0,), (1,)), ((1,), ()), ((), (2,))):
+            for gid in (1, 2):
+                await cluster.snapshot(gid)
+            for peer in started:
+                cluster.group(1).start(peer)
+            await trio.sleep(3)
+            for peer in crashed:
+                cluster.group(1).crash(peer)
+            world.net.conditions = UNRELIABLE  # lost replies make the clients repeat operations
+            async with trio.open_nursery() as nursery:
+                for _ in range(4):
+                    nursery.start_soon(accident, cluster.client(), Random(rng.random()), made)
+                owners, shard = (await control.query(deadline_s=300)).shards, rng.randrange(4)
+                await control.move(shard, 3 - owners[shard], deadline_s=300)
+            world.net.conditions = RELIABLE
+            await trio.sleep(3)  # a follower that lags would install a snapshot, and so lose its past
+        for folder in "ab":
+            made[folder, "left"] = len([row async for row in cluster.client().scan(prefix=f"{folder}/")])
+
+    played(tmp_path, story, replicas=3, seed=seed)
+    with in_this_process():
+        assert '"duplicate"' in run("log", tmp_path, "--outcomes", "--json")[1]
+    assert all(listed(tmp_path / f"server-1-{peer}")[1]["complete"][0]["after_ms"] for peer in (0, 1))
+    for folders, options in (("ab", ()), ("a", ("--prefix", "a/"))):
+        runs, end = listed(tmp_path, *options)
+        written, removed, left = (sum(made[one, what] for one in folders) for what in ("written", "removed", "left"))
+        assert totals(runs) == [left + removed, written - left - removed, removed], end
+        assert end == {"complete": [{"gid": gid, "after_ms": 0} for gid in (1, 2)], "limits": [], "damaged": False}
+        assert all(bool(one["command"]) == bool(one["overwritten"] + one["removed"]) for one in runs)
+
+
+USERS = [f"user/{number:02}" for number in range(30)]
+ODD = "x/$(echo a) `b` 'c'\n\x1b[2J"
+
+
+@pytest.fixture(scope="module")
+def accidents(tmp_path_factory) -> Path:
+    """A bad load, then a delete that is interrupted and run again, and some writes to other keys."""
+
+    async def story(world, cluster) -> None:
+        good = dict.fromkeys([*USERS, "other", "otherwise", ODD + "1", ODD + "2"], b"good")
+        await cluster.client().put_many(good, check=True)
+        await cluster.client().put("brief", b"good", ttl=0.5)
+        for gid in (1, 2):
+            await cluster.snapshot(gid)
+        for step in (
+            lambda kv: kv.put_many(dict.fromkeys([*USERS[20:], "user/2x"], b"bad")),
+            lambda kv: kv.delete_many(USERS[:10]),
+            lambda kv: kv.delete_many(USERS[:20]),
+            lambda kv: kv.put("other", b"bad"),
+            lambda kv: kv.delete_many([ODD + "1", ODD + "2"]),
+            lambda kv: kv.add("brief", 1),
+        ):
+            await trio.sleep(1)
+            await step(cluster.client())
+
+    return played(tmp_path_factory.mktemp("accidents"), story)
+
+
+def test_the_command_of_the_first_run_saves_the_whole_prefix_from_before_all_runs(accidents) -> None:
+    runs, _ = listed(accidents, "--prefix", "user/")
+    found = [(one["kind"], *(one[name] for name in COUNTS)) for one in runs]
+    assert found == [("load", 30, 0, 0), ("load", 1, 10, 0), ("delete", 0, 0, 10), ("delete", 0, 0, 10)]
+    assert saved(runs[1]["command"]) == dict.fromkeys(USERS, "good")
+    assert runs[1]["command"] in text(accidents, "--prefix", "user/").splitlines()
+
+
+def test_a_key_names_the_neighbouring_runs_and_leads_to_the_list(accidents) -> None:
+    lines = text(accidents, "user/15").splitlines()
+    runs = [line.split("  ", 1)[1] for line in lines if " keys: user/" in line or " key: user/" in line]
+    assert runs == [
+        "load: overwrote 10 keys, created 1 key: user/20 to user/2x",
+        "delete: removed 10 keys: user/00 to user/09",
+        "delete: removed 10 keys: user/10 to user/19  [this key]",
+    ]
+    assert shlex.split(lines[-1]) == ["shardkv", "inspect", "history", str(accidents), "--prefix", "user/"]
+    assert not any("x/$" in line for line in lines if "delete:" in line)
+
+
+def test_a_command_saves_its_own_keys_whatever_they_look_like(accidents) -> None:
+    *_, one_key, odd, _ = listed(accidents)[0]
+    assert saved(one_key["command"]) == {"other": "good"}
+    assert saved(odd["command"]) == {ODD + "1": "good", ODD + "2": "good"}
+    assert all(line.isprintable() for line in text(accidents).split("\n"))
+
+
+def test_a_write_to_an_expired_key_creates_it(accidents) -> None:
+    assert totals(listed(accidents, "--prefix", "brief")[0]) == [2, 0, 0]
+
+
+def test_the_list_says_what_it_lacks(accidents, tmp_path) -> None:
+    folder = shutil.copytree(accidents, tmp_path / "copy")
+    first = listed(folder)[0][0]
+    shutil.rmtree(folder / "server-1-0" / "past")
+    runs, end = listed(folder)
+    assert end["complete"][0]["after_ms"] >= first["first_ms"] and end["complete"][1]["after_ms"] == 0
+    assert not any(one["whole"] for one in runs)
+    assert "group 1: the list is complete only after" in text(folder)
+    shutil.rmtree(folder / "server-1-0")
+    assert listed(folder)[1]["complete"][0] == {"gid": 1, "after_ms": None}
+    assert "group 1: the list is NOT complete" in text(folder)
+
+
+@pytest.mark.parametrize("words", [("key", "--prefix", "k"), ("--export", "file")])
+def test_options_of_the_other_form_are_refused(accidents, words) -> None:
+    assert run("history", accidents, *words)[0] == 2
+
+
+@pytest.mark.process
+def test_a_running_peer_lists_its_writes_over_the_network(tmp_path) -> None:
+    with ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1):
+        with shardkv.connect_sync(tmp_path, deadline_s=60) as kv:
+            kv.put_many(dict.fromkeys(USERS, b"good"), check=True)
+            kv.delete_many(USERS[:20], check=True)
+        address = need_manifest(tmp_path).groups[1].addresses[0]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("SHARDKV_TOKEN", (tmp_path / "admin.token").read_text().strip())
+            code, out, said = run("history", address, "--json")
+    assert code == 0, said
+    *runs, end = map(json.loads, out.splitlines())
+    assert totals(runs) == [30, 0, 20]
+    assert "other groups" in end["limits"][-1] and " DIR " in runs[-1]["command"]

@@ -1,0 +1,259 @@
+"""`shardkv inspect history`: the operations on one key, or the list of all writes with the commands that undo them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from shardkv.shell import command
+from shardkv.tools.cli.common import json_option
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, show
+from shardkv.tools.cli.inspect.state_commands import EXPORT, SHARDS, key_line
+from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
+from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_runs_of_key
+from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
+from shardkv.tools.inspect.ask.runs import RunList, WriteRun
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.moments import iso
+from shardkv.tools.inspect.read.table import HEADER, Screen, Table
+from shardkv.tools.inspect.words import Row, clock, counted, is_text, key_meant, quoted, safe, span
+from shardkv.tools.legacy.names import with_old_keys
+
+SAVE = " > before.part && mv before.part before.jsonl"
+"""The end of a saving command. A rerun fails once the past has expired, and must not destroy the file."""
+
+WITH_PREFIX = "-- To undo an accident, paste the command under its FIRST run. It saves all keys with the prefix."
+WITHOUT_PREFIX = "-- Each command saves only the range of its own run. If an accident has several runs, add --prefix."
+HOW_TO_LOAD = """\
+-- Then `shardkv load before.jsonl` restores the keys. It overwrites later writes to them, which --dry-run lists.
+-- Keys that were created after the saved time stay, also those that the accident created."""
+NO_CLUSTER = (
+    "-- For DIR, give a directory with peers of all groups. Check its list: a run may begin earlier in another group."
+)
+
+
+@click.command()
+@DIRECTORY
+@click.argument("key", metavar="[KEY]", required=False)
+@click.option("--prefix", help="Without KEY: list only the writes to keys that begin with this.")
+@EXPORT
+@HEX
+@SHARDS
+@json_option
+def history(
+    directory: Path,
+    key: str | None,
+    prefix: str | None,
+    export: Path | None,
+    in_hex: bool,
+    shards: int | None,
+    as_json: bool,
+) -> None:
+    """Show who changed a key and when, or list all recent writes with the commands that undo them.
+
+    DIR is the directory of a cluster or of one peer, or a peer's address. Without KEY, the writes to the whole store or to
+    --prefix are listed as runs. A run is one client's writes of one kind, without a long pause. A run that removed or
+    overwrote keys has a command that saves them from before it, for `shardkv load`. The last lines say since when the list is
+    complete.
+
+    With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
+    from group to group, and the runs around it are named. What an operation did is found by applying the log, and the exports
+    that the peer has kept, or the one in --export. For an entry that is not known to be committed, it shows what the entry
+    would do.
+
+    The exit code is 1 if something is not known because a log, state or export is corrupt; other gaps leave it at 0.
+
+    \b
+    Example: shardkv inspect history shardkv-data greeting
+             shardkv inspect history shardkv-data --prefix user/
+    --json: without KEY, one object per run: kind (put load delete transaction) by client created overwritten removed
+    prefix (hex) groups first_ms last_ms whole (it did not begin earlier) command (or null); last: complete [{gid after_ms
+    (0: from the beginning, null: never)}] limits [text] damaged.
+    With KEY: one object per line: first peer at through_log stored, as of `get`, key shard first last commit start (the
+    state that the log was applied to), in a cluster of the peer that has the key now; then for each operation: peer
+    index term operation (its number in the entry) time_ms committed fate (whether it is committed: yes no unknown)
+    applied client seq token (from level 3 on) by (the token in words) command and its fields, text, outcome: null if it is
+    not known, or effect (applied none duplicate refused, null if not known) code fields tick version_after told_by
+    (replay session) text; last: present (the stored key) and now (after the committed log), both as of `get`, limits
+    [text] damaged mass_writes [{kind (delete load) client keys prefix (hex) groups first_ms last_ms whole command}].
+    """
+    if key is None and export is not None:
+        fail("--export needs a KEY: the list of all writes comes from the peers' recent past", USAGE)
+    if key is not None and prefix is not None:
+        fail("give a KEY or --prefix, not both", USAGE)
+    wanted = bytes.fromhex(key_hex((prefix or "") if key is None else key, in_hex))
+    if key is None:
+        damaged = _show_list(directory, wanted, shards, in_hex, as_json)
+    else:
+        damaged = _show_key(directory, Question(wanted, in_hex, export, shards), as_json)
+    sys.exit(NEGATIVE if damaged else 0)
+
+
+# --- the list of all writes ------------------------------------------------------------------------------------------
+
+
+def _show_list(directory: Path, prefix: bytes, shards: int | None, in_hex: bool, as_json: bool) -> bool:
+    """Print the list. Returns whether a disk is damaged."""
+    from shardkv.tools.inspect.judge.write_list import write_list  # which takes long to load
+
+    found = write_list(directory, prefix, shards)
+    if not in_hex and key_meant(prefix) != prefix:
+        found.limits.append("the writes to binary keys that are shown like this prefix: give --hex for them")
+    is_cluster = bool(scope_of([directory]).folders)
+    source = directory if is_cluster else Path("DIR")
+    if as_json:
+        complete = [{"gid": gid, "after_ms": ms} for gid, ms in found.complete_after.items()]
+        show((_run_row(run, _saving(run, source, prefix)) for run in found.runs), as_json, str)
+        show([{"complete": complete, "limits": found.limits, "damaged": found.damaged}], as_json, str)
+        return found.damaged
+    click.echo(
+        f"-- {counted(len(found.runs), 'run')} of writes to {_keys_text(prefix, in_hex)}, oldest first; times are UTC"
+    )
+    for run in found.runs:
+        click.echo("\n".join(_run_lines(run, _saving(run, source, prefix), in_hex)))
+    if any(run.destroyed for run in found.runs):
+        click.echo(
+            "\n".join([WITH_PREFIX if prefix else WITHOUT_PREFIX, HOW_TO_LOAD, *[NO_CLUSTER] * (not is_cluster)])
+        )
+    click.echo("\n".join(_completeness(found)))
+    return found.damaged
+
+
+def _run_row(run: WriteRun, saving: str | None) -> Row:
+    counts = {"created": run.created, "overwritten": run.overwritten, "removed": run.removed}
+    shared = {name: value for name, value in asdict(MassWrite.of(run)).items() if name != "keys"}
+    return shared | {"by": run.by, **counts, "command": saving}
+
+
+def _run_lines(run: WriteRun, saving: str | None, in_hex: bool, mark: str = "") -> Iterator[str]:
+    counts = {"removed": run.removed, "overwrote": run.overwritten, "created": run.created}
+    did = ", ".join(f"{verb} {count:,} key{'s' * (count != 1)}" for verb, count in counts.items() if count)
+    ends = (_key_text(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
+    took = f", until {clock(run.last_ms)[11:]} ({span(run.last_ms - run.first_ms)})" * (run.last_ms > run.first_ms)
+    yield safe(f"{clock(run.first_ms)}  {run.kind}: {did}: {' to '.join(ends)}{mark}")
+    yield safe(f"    by {run.by}, client {run.client:016x}{took}")
+    if not run.whole:
+        yield "    it may have begun earlier, or have more writes: the list is not complete for this time"
+    if saving:
+        yield saving  # neither indented nor folded, so that it can be pasted
+
+
+def _completeness(found: RunList) -> Iterator[str]:
+    for gid, ms in found.complete_after.items():
+        since = f"only after {clock(ms)}" if ms else "since the group began"
+        since += ", up to the end of the disks that were read" if found.limits else ""
+        extent = "NOT complete: not all its entries were read" if ms is None else f"complete {since}"
+        yield f"-- group {gid}: the list is {extent}"
+    yield from (safe(f"-- not known: {limit}") for limit in found.limits)
+
+
+def _key_text(key: bytes, in_hex: bool) -> str:
+    return key.hex() if in_hex else quoted(key)
+
+
+def _keys_text(prefix: bytes, in_hex: bool) -> str:
+    return f"keys that begin with {_key_text(prefix, in_hex)}" if prefix else "all keys"
+
+
+def _typed(key: bytes) -> tuple[str, bool]:
+    """A key or prefix as an argument of a command, and whether the command needs --hex for it."""
+    return (key.decode(), False) if is_text(key) and key_meant(key) == key else (key.hex(), True)
+
+
+def _saving(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
+    """The command that saves keys from before a run: those with `prefix`, or else those with the prefix of the run's keys.
+    None if the run has destroyed no value, or if its entries are too old to have a time."""
+    if not run.destroyed or not run.first_ms:
+        return None
+    if prefix or run.lowest != run.highest:
+        return _scan(run, directory, prefix or run.prefix)
+    key, in_hex = _typed(run.prefix)
+    return command("shardkv inspect get", directory, key, at=iso(run.first_ms - 1), hex=in_hex, json=True) + SAVE
+
+
+def _scan(run: WriteRun, directory: Path, prefix: bytes) -> str:
+    text, in_hex = _typed(prefix)
+    before = iso(run.first_ms - 1)
+    return command("shardkv inspect scan", directory, at=before, prefix=text or None, hex=in_hex, json=True) + SAVE
+
+
+# --- one key ---------------------------------------------------------------------------------------------------------
+
+
+def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
+    """Print the history of a key. Returns whether a disk is damaged."""
+    from shardkv.tools.inspect.judge.key_history import key_history  # which takes long to load
+
+    found = key_history(directory, question)
+    scope = scope_of([directory])
+    if unread := [*scope.aside, *scope.beside]:
+        way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
+        warn(f"not read: {', '.join(map(str, unread))}. {way}")
+    if as_json:
+        *rows, end = found.rows()
+        mass = mass_runs_of_key(found.writes.runs if found.writes else ())
+        end["mass_writes"] = [
+            asdict(MassWrite.of(run)) | {"command": _scan(run, directory, run.prefix)} for run in mass
+        ]
+        show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
+        return found.damaged
+    screen = Screen(whole=question.in_hex, fold=True)
+    name = directory.absolute().name
+    for lines in _history_lines(found, is_old_disk=name == INSIDE or name.endswith((REPLACED, REMOVED))):
+        click.echo(screen.text(lines))
+    if found.writes is not None:
+        click.echo("\n".join(_lines_of_runs_around(found.writes, directory, question)))
+    return found.damaged
+
+
+def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) -> Iterator[str]:
+    from shardkv.tools.inspect.judge.write_list import runs_around
+
+    runs, left_out, prefix = runs_around(writes.runs, question.key)
+    if runs:
+        yield "-- the runs that wrote this key, and earlier or later ones in the same range or by the same client:"
+        mass = set(mass_runs_of_key(runs))
+        for run in runs:
+            saving = _saving(run, directory)
+            if saving and run in mass:
+                saving = (
+                    f"    the key was part of {MassWrite.of(run).text}. This saves the keys from before it:\n{saving}"
+                )
+            yield from _run_lines(run, saving, question.in_hex, "  [this key]" * bool(run.to_key))
+        if left_out:
+            yield f"-- not shown: {counted(left_out, 'more such run')}"
+        if not all(run.whole for run in runs):
+            yield from _completeness(writes)
+    text, in_hex = _typed(prefix)
+    yield "-- An accident can have several runs, and a run's command saves only that run's range. This lists them all:"
+    yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
+
+
+def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
+    from shardkv.tools.inspect.judge.key_history import what_concerns_the_key
+
+    yield f"-- {found.head['key']}, shard {found.head['shard']}"
+    rows = list(what_concerns_the_key(found.operations))
+    yield HEADER if rows else "-- no operation on it was found"
+    table, peer = Table(), None
+    for row in rows:
+        if row["peer"] != peer:
+            peer = row["peer"]
+            yield f"-- in the log of {peer}"
+        operation = {name: value for name, value in row.items() if name != "shard"}
+        yield table.lines({**row, "fate": "", "operations": [operation]})
+    if hidden := len(found.operations) - len(rows):
+        yield f"-- not shown: {counted(hidden, 'internal step')} of its shard (--json has all)"
+    if found.now is None:
+        yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
+    else:
+        if found.now["at"][1] > found.head["last"]:
+            yield f"-- the log grew while it was read: operations after index {found.head['last']} may be missing"
+        when = "now" if found.now["state"] == "serving" and not is_old_disk else "on this disk"
+        yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
+    yield from (safe(f"-- not known: {limit}") for limit in found.limits)

@@ -1,0 +1,219 @@
+"""Lists all writes in the recent past of some groups, as runs.
+
+A *run* is one client's writes of one kind, without a long pause. Each write is in exactly one run, so the pauses decide only
+how the writes are shown. The operations wait in temporary files, and memory holds only the runs.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from heapq import merge
+from operator import attrgetter
+from os.path import commonprefix
+from tempfile import TemporaryFile
+from typing import IO, Any, NamedTuple
+
+from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.inspect.ask.group_history import GroupHistory
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, maybe
+
+PAUSE_MS = 10_000
+"""A longer pause ends a run. It is a client's default deadline."""
+LOAD_PAUSE_MS = 3000
+"""A longer pause ends a load, unless there was an election. It is shorter because applications write batches all the time."""
+BESIDE_MS = 1000
+"""A batch of one key is sent as a single put. So a put belongs to a load of its client if it is this close to the load."""
+
+Groups = Mapping[int, GroupHistory | None]
+"""The shard groups by their number. None stands for a group of which no peer is at hand."""
+
+
+class Write(NamedTuple):
+    """One operation that has changed keys, from `lowest` to `highest` (in hex). `to_key` says what it did to the key that was
+    asked about: "created", "destroyed" (overwritten or removed) or "". The kind "election" marks a new term instead.
+    `named` counts all keys of the operation, also those that it has left unchanged."""
+
+    time_ms: int
+    kind: str
+    is_batch: bool
+    client: int
+    by: str
+    named: int
+    created: int
+    overwritten: int
+    removed: int
+    lowest: str
+    highest: str
+    to_key: str
+    gid: int
+
+
+@dataclass(slots=True, eq=False)
+class WriteRun:
+    """A run, with the sums of its `Write`s. `kind` is put, load, delete or transaction. A key counts each time that it is
+    written. `whole` means that all groups are known far enough back to show that the run did not begin earlier."""
+
+    kind: str
+    is_batch: bool
+    client: int
+    by: str
+    first_ms: int
+    last_ms: int
+    lowest: str
+    highest: str
+    named: int = 0
+    created: int = 0
+    overwritten: int = 0
+    removed: int = 0
+    groups: set[int] = field(default_factory=set)
+    to_key: set[str] = field(default_factory=set)
+    whole: bool = False
+
+    def add(self, write: Write) -> None:
+        """Count one more operation."""
+        self.first_ms, self.last_ms = min(self.first_ms, write.time_ms), max(self.last_ms, write.time_ms)
+        self.lowest, self.highest = min(self.lowest, write.lowest), max(self.highest, write.highest)
+        self.named += write.named
+        self.created += write.created
+        self.overwritten += write.overwritten
+        self.removed += write.removed
+        self.groups.add(write.gid)
+        if write.to_key:
+            self.to_key.add(write.to_key)
+
+    @property
+    def destroyed(self) -> int:
+        """The number of values that the run has overwritten or removed."""
+        return self.overwritten + self.removed
+
+    @property
+    def prefix(self) -> bytes:
+        """The longest prefix that all its keys share."""
+        return commonprefix([bytes.fromhex(self.lowest), bytes.fromhex(self.highest)]) or b""  # noqa: RUF071  # no paths
+
+
+@dataclass
+class RunList:
+    """The runs in the order of their first writes. For each group, `complete_after` has the time after which no write is
+    missing: 0 if none is missing at all, and None if there is no such time. `limits` say what else is not known, and
+    `damaged` that a corrupt disk is among the reasons."""
+
+    runs: list[WriteRun] = field(default_factory=list)
+    complete_after: dict[int, int | None] = field(default_factory=dict)
+    limits: list[str] = field(default_factory=list)
+    damaged: bool = False
+
+
+def list_runs(
+    groups: Groups,
+    shards: int | None,
+    *,
+    prefix: bytes = b"",
+    key: bytes | None = None,
+    names: Mapping[str, str] | None = None,
+    around: tuple[int, int] | None = None,
+) -> RunList:
+    """List the runs of writes to keys with this `prefix`. `read.write_counts` explains the other options."""
+    found = RunList()
+    watched = None if key is None else key.hex()
+    options = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
+    with ExitStack() as stack:
+        files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
+        for gid, group in sorted(groups.items()):
+            found.complete_after[gid] = _read_group(group, options, files[gid], found) if group else None
+        batches, singles = (merge(*(_writes(pair[side], gid) for gid, pair in files.items())) for side in (0, 1))
+        runs = _grouped(batches)
+        runs += _grouped(_outside_of_loads(singles, runs))
+    found.runs = sorted(runs, key=attrgetter("first_ms", "last_ms"))
+    for run in runs:
+        run.whole = all(
+            ms is not None and (not ms or ms <= run.first_ms - PAUSE_MS) for ms in found.complete_after.values()
+        )
+    return found
+
+
+def _read_group(
+    group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], found: RunList
+) -> int | None:
+    """Write the group's batches to the first file, and its other writes to the second. Returns its `complete_after`.
+
+    The peer that reaches back furthest is read first, and the others add only later entries. So each entry counts once.
+    """
+    if not (shapes := group.shapes):
+        return None
+    newest, proof = max(shapes.values(), key=attrgetter("last")), group.commitment()
+    order = sorted(shapes, key=lambda name: shapes[name].last, reverse=True)
+    if order[1:] and not options["around"]:
+        order.sort(key=lambda name: maybe("kept", group.places[name]).get("first", shapes[name].first.index + 1))
+    done, complete_after = 0, None
+    for name in order:
+        last = newest.last.index if shapes[name].last == newest.last else proof.through(shapes[name])
+        try:
+            for page in (
+                ask("write_counts", group.places[name], after=done, last=last, **options) if last > done else ()
+            ):
+                if "rows" in page:
+                    for file, is_batch in zip(files, (True, False), strict=True):
+                        file.write(json.dumps([row for row in page["rows"] if row[2] is is_batch]) + "\n")
+                    continue
+                if page["start"] > done or not done:
+                    complete_after = page["start_ms"]
+                done = page["end"]
+        except Unreadable as error:
+            found.limits.append(error.message)
+            found.damaged |= error.exit_code != UNREACHABLE
+    read, voters = (
+        {shape.peer for shape in shapes.values() if shape.counts} & {*dict(newest.voters)},
+        len(newest.voters),
+    )
+    if 2 * len(read) < voters:
+        found.limits.append(f"the newest writes of group {group.gid}: only {len(read)} of {voters} voters were read")
+    if done > proof.last.index:
+        found.limits.append(
+            f"whether group {group.gid} committed its entries after {proof.last.index}: they are counted"
+        )
+    return None if done < newest.last.index else complete_after if done else 0
+
+
+def _writes(file: IO[str], gid: int) -> Iterator[Write]:
+    file.seek(0)
+    return (Write._make((*row, gid)) for line in file for row in json.loads(line))
+
+
+def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
+    """Group writes, which come in the order of their times, into runs."""
+    runs: list[WriteRun] = []
+    latest: dict[tuple[object, ...], WriteRun] = {}
+    elected_ms = 0
+    for one in writes:
+        if one.kind == "election":
+            elected_ms = one.time_ms
+            continue
+        run = latest.get(series := (one.kind, one.client, one.by))
+        is_hasty = run and one.kind == "load" and elected_ms <= run.last_ms
+        if run is None or one.time_ms - run.last_ms > (LOAD_PAUSE_MS if is_hasty else PAUSE_MS):
+            run = WriteRun(
+                one.kind, one.is_batch, one.client, one.by, one.time_ms, one.time_ms, one.lowest, one.highest
+            )
+            runs.append(run)
+            latest[series] = run
+        run.add(one)
+    return runs
+
+
+def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun]) -> Iterator[Write]:
+    """Add each put to the load that it belongs to, if there is one. Yields the other writes."""
+    loads: dict[tuple[int, str], list[tuple[int, int, WriteRun]]] = {}
+    for run in runs:
+        if run.kind == "load":
+            loads.setdefault((run.client, run.by), []).append((run.first_ms - BESIDE_MS, run.last_ms + BESIDE_MS, run))
+    for one in singles:
+        spans = loads.get((one.client, one.by), []) if one.kind == "put" else []
+        if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
+            spans[at - 1][2].add(one)
+        else:
+            yield one

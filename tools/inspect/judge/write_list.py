@@ -1,0 +1,107 @@
+"""The list of all recent writes in a cluster or a peer, with what it lacks, and the part of it that concerns one key."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from heapq import nlargest, nsmallest
+from operator import attrgetter
+from os.path import commonprefix
+from pathlib import Path
+
+from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
+from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
+from shardkv.tools.inspect.ask.mass_writes import mass_runs_of_key
+from shardkv.tools.inspect.ask.reader import Unreadable, read_each
+from shardkv.tools.inspect.ask.runs import RunList, WriteRun, list_runs
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
+from shardkv.tools.inspect.judge.timeline import Configuration, configurations
+from shardkv.tools.inspect.summary import PeerSummary
+from shardkv.tools.inspect.words import has_no_log
+
+SHOWN = 5
+"""A key's history shows this many of its latest runs, of their nearest neighbours, and of their largest neighbours."""
+
+
+def write_list(path: Path, prefix: bytes, shards: int | None) -> RunList:
+    """List the writes to keys with this prefix, for the directory of a cluster or of a peer, or for the address of a peer.
+    Raises `Failure` if no shard group can be read there."""
+    scope, errors = scope_of([path]), list[Unreadable]()
+    heads = dict(read_each(lambda place: (place, heading_of(place)), scope.places, errors.append)[0])
+    one_cluster(list(heads.values()), UNREACHABLE)
+    for place, head in heads.items():
+        if head.store == "kvsrv":
+            fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
+    if not any(head.gid for head in heads.values()):
+        raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
+    known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
+    found = runs_of_peers(heads, known, shards, prefix=prefix)
+    found.limits += [error.message for error in errors] + [f"{lost.name} is missing or empty" for lost in scope.lost]
+    found.limits += [f"what {other} has: it was not read" for other in (*scope.aside, *scope.beside)]
+    found.damaged |= any(error.exit_code != UNREACHABLE for error in errors)
+    if not (found.runs or found.damaged or any(ms is not None for ms in found.complete_after.values())):
+        fail("; ".join(found.limits) or f"{path}: no log can be read", UNREACHABLE)
+    if not known:
+        found.limits.append("the writes of other groups: no controller was read, so the cluster may have more groups")
+        for run in found.runs:
+            run.whole = False
+    for gid in sorted({gid for config in known for gid in config.shards} - {0, *found.complete_after}):
+        found.limits.append(f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here")
+    return found
+
+
+def runs_of_peers(
+    heads: Mapping[Path, PeerSummary],
+    known: Sequence[Configuration],
+    shards: int | None,
+    *,
+    prefix: bytes = b"",
+    key: bytes | None = None,
+) -> RunList:
+    """List the runs of these peers of one cluster, whose controllers know these configurations. See `list_runs`."""
+    place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
+    groups: dict[int, GroupHistory | None] = {gid: None for gid in (known[-1].shards if known else ()) if gid}
+    for gid in {one.gid for one in heads.values()} - {0}:
+        groups[gid] = GroupHistory(head.cluster, gid, {str(at): at for at, one in heads.items() if one.gid == gid})
+    controllers = [at for at, one in heads.items() if one.gid == 0]
+    names = token_names_of(controllers, head.cluster) if controllers else AtHand(place).token_names
+    found = list_runs(groups, shards or head.shard_count or AtHand(place).shards, prefix=prefix, key=key, names=names)
+    for group in filter(None, groups.values()):
+        for one, other in group.diverged():
+            found.limits.append(f"which history counts: {one} and {other} have committed different entries")
+            found.complete_after[group.gid], found.damaged = None, True
+            for run in found.runs:
+                run.whole = False
+    return found
+
+
+def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
+    """Choose the runs for the history of the key that they were listed for: its own runs, and their neighbours. A neighbour
+    has destroyed values in the same range of keys, or is by the same client.
+
+    Returns the chosen runs in order, how many such runs are left out, and a prefix that covers the runs that harmed the key.
+    """
+    wrote = [run for run in runs if run.to_key]
+    own = {*mass_runs_of_key(wrote), *wrote[-SHOWN:]}
+    suspects = [run for run in own if "destroyed" in run.to_key] or own
+    ranges, clients = {_range(run.prefix) for run in suspects} or {_range(key)}, {run.client for run in suspects}
+
+    def is_neighbour(run: WriteRun) -> bool:
+        prefix = run.prefix
+        return run.client in clients or any(prefix.startswith(one) or one.startswith(prefix) for one in ranges)
+
+    def distance_ms(run: WriteRun) -> int:
+        gaps = (max(one.first_ms - run.last_ms, run.first_ms - one.last_ms) for one in wrote[-SHOWN:])
+        return min(gaps, default=-run.last_ms)
+
+    others = [run for run in runs if run not in own and (run.to_key or (run.destroyed and is_neighbour(run)))]
+    chosen = {*own, *nsmallest(SHOWN, others, key=distance_ms), *nlargest(SHOWN, others, key=attrgetter("destroyed"))}
+    prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are no paths
+    return [run for run in runs if run in chosen], len(own) + len(others) - len(chosen), prefix
+
+
+def _range(prefix: bytes) -> bytes:
+    """The prefix up to its last separator. The two parts of an interrupted command may have `user/0` and `user/1`."""
+    return re.sub(rb"[0-9A-Za-z\x80-\xff]+\Z", b"", prefix)

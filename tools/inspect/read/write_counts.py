@@ -1,0 +1,146 @@
+"""Counts the keys that each operation in a peer's window has created, overwritten and removed.
+
+The counts come from a replay, which compares the rows before and after each operation. So an operation that was refused, or
+was a client's retry, counts nothing. `shardkv.tools.inspect.ask.runs` groups the answers into runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import cache, partial
+from itertools import chain, takewhile
+from pathlib import Path
+
+from shardkv.config import shard_of
+from shardkv.machine.shards import scope_of
+from shardkv.machine.versioned import ROWS, decode_row
+from shardkv.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact
+from shardkv.raftlog.machine import Operation
+from shardkv.raftlog.types import Entry
+from shardkv.store.overlay import Overlay
+from shardkv.tools.inspect.read.describe import decoded_operation, keys_in
+from shardkv.tools.inspect.read.directory import open_peer
+from shardkv.tools.inspect.read.past import operations_of
+from shardkv.tools.inspect.read.spilling_window import open_spilling_window
+from shardkv.tools.inspect.read.state import Player, need_shards
+from shardkv.tools.inspect.read.token_names import token_name
+from shardkv.tools.inspect.read.window import Window
+from shardkv.tools.inspect.words import Row
+
+PAGE_ROWS = 1000
+"""An object of the answer ends after about this many rows."""
+
+
+def write_counts(
+    directory: Path,
+    shards: int | None,
+    after: int,
+    last: int,
+    names: Row,
+    prefix: str,
+    key: str | None,
+    around: tuple[int, int] | None,
+) -> Iterator[Row]:
+    """Count the writes to keys with this `prefix`, in the entries after index `after` and up to index `last`.
+
+    It yields objects {rows}, where a row has the fields of `ask.runs.Write`. The last object is {start, start_ms, end}:
+    the index and the time of the state at which the count began, and the index at which it ended. `start_ms` is None if that
+    time is not known.
+
+    `prefix` and `key` are in hex, and `names` are the names of tokens by their id. `around` is a first and a last time, and
+    asks for a quick look at the batches and deletes between them, which may leave out other writes. Raises `StoreError`.
+    """
+    wanted, watched = bytes.fromhex(prefix), None if key is None else bytes.fromhex(key)
+    author = cache(partial(token_name, directory=directory, earlier=names))
+    with open_peer(directory) as peer, open_spilling_window(peer, shards) as window:
+        start = max(after, _start(window, after, around))
+        times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
+        start_ms = 0 if start == after or around else window.time_ms or next(times, None)
+        end = start
+        entries: Iterator[Entry] = (entry for entry in window.entries(start + 1, last) if (end := entry.index))
+        if around:
+            entries = takewhile(lambda entry: entry.time_ms <= around[1], entries)
+        if first := next((one for one in entries if wanted in one.data and (not around or _may_be_mass(one))), None):
+            with window.player_at(first.index - 1) as player:
+                rows, term = list[list[object]](), first.id.term
+                for entry in chain([first], entries):
+                    need_shards(peer, shards, entry)
+                    window.limit_memory(player.view)
+                    if entry.time_ms and term < (term := entry.id.term):  # a term's first entry has no time
+                        rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
+                    if wanted not in entry.data:
+                        player.play(entry)
+                        continue
+                    for operation in player.go_to(entry):
+                        if found := _apply(player, operation, wanted, watched):
+                            rows.append(
+                                [entry.time_ms, *found[:2], operation.client, author(operation.token), *found[2:]]
+                            )
+                    if len(rows) >= PAGE_ROWS:
+                        yield {"rows": rows}
+                        rows = []
+                yield {"rows": rows}
+        yield {"start": start, "start_ms": start_ms, "end": last if around else end}
+
+
+def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:
+    """The index of a state that is early enough, or else that of the earliest one. Older pieces of the past are not read."""
+    if around and 0 < (found := window.start_at(around[0])).time_ms <= around[0]:
+        return found.at.index
+    return after if after and window.start_for(after).index <= after else window.first.index
+
+
+def _may_be_mass(entry: Entry) -> bool:
+    return any(isinstance(one.command, Delete | Transact) for one in operations_of(entry))
+
+
+def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes | None) -> list[object] | None:
+    """Apply an operation. Returns its part of a row, or None if it has changed no key with the prefix."""
+    command, view, machine = decoded_operation(operation).command, player.view, player.machine
+    if not isinstance(command, KeyCommand) or not (keys := [key for key in _keys(command) if key.startswith(prefix)]):
+        player.do(operation)
+        return None
+    shard = shard_of(keys[0], machine.shard_count(view))
+    scope = scope_of(shard, machine.record(view, shard))
+    names = [scope + key for key in keys]
+    before = [view.get(ROWS, name) for name in names]
+    assert isinstance(view, Overlay)
+    view.restore(
+        ROWS, list(zip(names, before, strict=True))
+    )  # it changes nothing, but the operation then reads from memory
+    player.do(operation)
+    created, overwritten, removed = list[bytes](), list[bytes](), list[bytes]()
+    for key, name, old in zip(keys, names, before, strict=True):
+        if (new := view.get(ROWS, name)) == old:
+            continue
+        expires_ms = (
+            old and old[0] & 0x80 and decode_row(scope, key, old).expires_ms
+        )  # the bit marks a row that expires
+        if old is not None and not (expires_ms and expires_ms <= machine.record(view, shard).time_ms):
+            (removed if new is None else overwritten).append(key)
+        elif new is not None:
+            created.append(key)
+    if not (changed := created + overwritten + removed):
+        return None
+    to_key = "created" if watched in created else "destroyed" if watched in changed else ""
+    counts = map(len, (keys, created, overwritten, removed))
+    return [*_kind(command), *counts, min(changed).hex(), max(changed).hex(), to_key]
+
+
+def _keys(command: KeyCommand) -> Iterable[bytes]:
+    """The keys that a command may write, each once. For a plain batch this is faster than `keys_in`."""
+    if isinstance(command, Transact) and not command.otherwise and Transact not in map(type, command.steps):
+        return {step.key for step in command.steps}
+    return keys_in(command)
+
+
+def _kind(command: KeyCommand) -> tuple[str, bool]:
+    """The kind of a command, and whether it has the form of a batch of `put_many`, `delete_many` or `shardkv load`."""
+    if not isinstance(command, Transact):
+        return "delete" if isinstance(command, Delete) else "put", False
+    kinds = set() if command.checks else set(map(type, command.steps))
+    if kinds == {DeleteStep}:
+        return "delete", True
+    if kinds in ({SetStep}, {Transact}):
+        return ("load", True) if len(command.steps) > 1 else ("put", False)
+    return "transaction", False
