@@ -1,12 +1,12 @@
-"""The life of a shard in one group: a table of states and events (MIT 6.5840 lab 5, "shardgrp"), and the shard's
-record.
+"""This module defines how the state of a shard changes in one group while shards move, and how that state is stored (MIT
+6.5840 lab 5, "shardgrp").
 
     absent --install--> serving --freeze--> frozen --delete--> deleted
        any dead state --chunk--> staging --install--> serving
 
-Absent, frozen and deleted are the dead states. Each event has the number of the configuration that wants it, `num`.
-The shard's record has the greatest `num` so far. `TABLE` gives the action for each state, event, and relation between
-the two numbers. `draw` prints it.
+Absent, frozen and deleted are the *dead* states. An *event* is a request of a controller. It carries `num`, the number of
+the configuration that wants it. The shard's record keeps the greatest `num` so far. `TABLE` gives the action for each
+state, event, and relation between the two numbers. `draw` prints the table.
 
 The rules behind the table:
 
@@ -20,7 +20,8 @@ The rules behind the table:
   elsewhere. The revoke must have the number of the change that brought the shard.
 * **A group is either source or target of a change.** The target refuses to freeze under its number, and the source
   refuses to install.
-* **After a keep, a freeze with the same number is refused**: this change was cancelled.
+* **After a keep, a freeze with the same number is refused.** A keep tells the source that this change was cancelled,
+  and that it goes on serving the shard.
 
 Format of a shard's record (table "shards", key: shard u16), version 2, big-endian:
 
@@ -28,10 +29,11 @@ Format of a shard's record (table "shards", key: shard u16), version 2, big-endi
      changes u64, removed u64, time_ms u64, ahead_ms i64] + tail
     tail    frozen, deleted: CBOR [gid, [address ...]]; staging: the position; otherwise nothing
 
-A record with a floor has version 3, and `floor u64` before its tail. There is none below level 4.
+A record with a floor (see `ShardRecord`) has version 3, and `floor u64` before its tail. No record has a floor below
+feature level 4.
 
-`incarnation` says where the shard's rows are. It is num * 2^16 + how often the copy was started again, and is used
-only once.
+`incarnation` identifies one copy of the shard's rows in this group, and is part of their keys. It is num * 2^16 + how often
+the copy was started again, and is used only once.
 """
 
 from __future__ import annotations
@@ -63,22 +65,22 @@ _RESTARTS = 1 << 16
 
 
 class State(IntEnum):
-    """The state of a shard in this group. The numbers are on disk."""
+    """This says what one group holds of a shard. The numbers are stored on disk, so they must not change."""
 
     ABSENT = 0
-    """It was never here, and has no record."""
+    """The shard has never been in this group, and has no record here."""
     STAGING = 1
-    """It is being copied here, and not served yet."""
+    """The shard is being copied to this group, which does not serve it yet."""
     SERVING = 2
-    """This group serves it."""
+    """This group serves the shard's reads and writes."""
     FROZEN = 3
-    """It is moving to another group. Nobody can change it; it can be read page by page."""
+    """The shard is moving to another group. Nobody can change it, but the controller can read it page by page."""
     DELETED = 4
-    """It has moved away, and its rows are garbage."""
+    """The shard has moved away. Its remaining rows here are garbage, and will be removed."""
 
 
 class Event(Enum):
-    """What a controller asks for."""
+    """An event is a request by which a controller asks a group to change the state of a shard."""
 
     FREEZE = auto()
     CHUNK = auto()
@@ -89,7 +91,8 @@ class Event(Enum):
 
 
 class Relation(Enum):
-    """The number of the event, compared with the one in the record."""
+    """This says whether the configuration number in a request is lower than, equal to or higher than the one in the shard's
+    record."""
 
     LOWER = "<"
     SAME = "="
@@ -97,32 +100,33 @@ class Relation(Enum):
 
 
 class Action(Enum):
-    """What to do and to reply."""
+    """An action says how a group changes a shard in response to a controller's request, and what it replies."""
 
     STALE = "stale"
-    """Reply STALE with the number in the record."""
+    """The request is outdated. Change nothing, and reply STALE with the configuration number in the shard's record."""
     GONE = "gone"
-    """Reply GONE."""
+    """The shard cannot be frozen, because it has moved away and is deleted already. Reply GONE."""
     REFUSE = "refused"
-    """Reply REFUSED. A correct controller never asks for this."""
+    """The request makes no sense in this state, and a correct controller never sends it. Reply REFUSED."""
     AGAIN = "same answer"
-    """Reply as the first time, and change nothing."""
+    """The request is a repetition. Reply as the first time, and change nothing."""
     INSTALLED = "installed"
-    """Reply that the shard is already installed."""
+    """Change nothing, and reply that the shard is already installed in this group."""
     FREEZE = "freeze"
-    """Freeze the shard."""
+    """Stop serving the shard, so that it cannot change while the last of it is copied to another group."""
     STAGE = "stage anew"
-    """Start a new, empty copy with this number. What was there becomes garbage. Then do STAGE_ON."""
+    """Start a new, empty copy of the shard under the request's number. Any earlier rows become garbage. Then add the
+    request's entries, as STAGE_ON does."""
     STAGE_ON = "stage"
-    """Add the entries to the copy, if they follow its position."""
+    """Add the request's entries to the unfinished copy of the shard, if they continue where the copy ends."""
     INSTALL_ANEW = "stage anew, install"
-    """Do STAGE, then INSTALL. This creates an empty shard."""
+    """Start a new, empty copy as STAGE does, and serve it at once as INSTALL does. This creates an empty shard."""
     INSTALL = "install"
-    """Serve the copy, if it is complete."""
+    """Begin to serve the copy of the shard, if the copy is complete."""
     DELETE = "delete"
-    """Delete the shard. Its rows become garbage."""
+    """Mark the shard as deleted in this group. Its rows become garbage."""
     KEEP = "keep"
-    """Serve the shard, with this number."""
+    """The shard's move was cancelled. Serve the shard here, and store the request's number in its record."""
 
 
 _SAME: dict[tuple[State, Event], Action] = {
@@ -187,14 +191,14 @@ TABLE[State.SERVING, Event.REVOKE, Relation.SAME] = Action.DELETE
 
 
 def relation(num: int, stored: int) -> Relation:
-    """Compare the number of an event with the one in the record."""
+    """Compare the configuration number `num` of a request with the number that is `stored` in the shard's record."""
     if num == stored:
         return Relation.SAME
     return Relation.LOWER if num < stored else Relation.HIGHER
 
 
 def draw() -> str:
-    """The table as text."""
+    """Return the table of a shard's transitions as aligned text, with a column for each kind of request."""
     heads = ["state", "num", *(event.name.lower() for event in Event)]
     lines = [heads]
     for state in State:
@@ -211,15 +215,16 @@ def draw() -> str:
 
 
 class ShardRecord(NamedTuple):
-    """The record of a shard in this group.
+    """A group stores this record for each shard that it holds or has held: the shard's state, and a summary of its rows.
 
-    `num` is the greatest number that changed it. `rows`, `size` (in bytes) and `hash` (the sum of the rows' hashes
-    modulo 2^128) describe the rows of `incarnation`. `gid` and `addresses` say where a frozen or deleted shard went.
-    `position` is the last position of an unfinished copy.
+    `num` is the greatest configuration number that has changed the record. `incarnation` identifies the present copy of the
+    rows. `rows`, `size` (in bytes) and `hash` (the sum of the rows' hashes modulo 2^128) describe that copy. `gid` and
+    `addresses` name the group to which a frozen or deleted shard went. `position` says how far an unfinished copy has got.
 
-    These numbers move with the shard and never fall: `changes` counts the changes of keys, and `removed` is the number
-    of the last change that removed one. `time_ms` is the latest time by which keys of this shard have expired. `floor` is
-    0 unless the shard has come back from an old copy: each write gets a version above it (`shardkv.shard_copy.with_floor`).
+    The following numbers move with the shard and never decrease. `changes` counts the changes of keys, and `removed` is the
+    number of the last change that removed a key. `time_ms` is the latest time by which keys of this shard have expired.
+    `floor` is 0 unless the shard was restored from an old copy: each write then gets a version above the floor
+    (`shardkv.shard_copy.with_floor`).
 
     The shard's time is the group's time plus `ahead_ms`, which may be negative. When a shard moves, its time runs on from
     where it was, whatever the time of the other group is. So nothing expires early.
@@ -242,7 +247,7 @@ class ShardRecord(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """The hash as 16 bytes."""
+        """Return the hash of the shard's rows as 16 big-endian bytes."""
         return self.hash.to_bytes(16, "big")
 
 
@@ -250,33 +255,35 @@ NO_SHARD = ShardRecord()
 
 
 def recorded(txn: ReadTxn) -> list[int]:
-    """The shards that have a record, in order. In a large cluster these are few of all."""
+    """Return the numbers of the shards that have a record in this group, in ascending order. In a large cluster, these are
+    only a few of all shards."""
     return [int.from_bytes(key, "big") for key, _ in txn.scan(SHARDS)]
 
 
 def scope_of(shard: int, record: ShardRecord) -> bytes:
-    """The prefix of the rows and the sessions of the shard."""
+    """Return the key prefix under which the rows and the client sessions of the shard's present copy are stored."""
     return _SCOPE.pack(shard, record.incarnation)
 
 
 def incarnation_of(num: int, restarts: int = 0) -> int:
-    """The incarnation of a copy."""
+    """Return the number that identifies a copy of a shard. The copy is made for configuration `num`, and has been started
+    again from nothing `restarts` times."""
     assert 0 <= restarts < _RESTARTS, f"the copy of change {num} was started again {restarts} times"
     return num * _RESTARTS + restarts
 
 
 def brought_by(record: ShardRecord) -> int:
-    """The number of the change that brought the shard here."""
+    """Return the number of the configuration whose change has brought the shard to this group."""
     return record.incarnation // _RESTARTS
 
 
 def restarts_of(record: ShardRecord) -> int:
-    """How often the copy was started again."""
+    """Return how often the copying of the shard to this group was started again from nothing."""
     return record.incarnation % _RESTARTS
 
 
 def encode_record(record: ShardRecord) -> bytes:
-    """The record as it is stored."""
+    """Return the bytes in which a shard's record is stored on disk."""
     state, num, incarnation, rows, size, total, gid, addresses, position, *counts, floor = record
     head = _HEAD.pack(
         (FLOOR_VERSION if floor else RECORD_VERSION) << _VERSION_SHIFT | state << _STATE_SHIFT | num,
@@ -294,7 +301,8 @@ def encode_record(record: ShardRecord) -> bytes:
 
 
 def decode_record(shard: int, payload: bytes) -> ShardRecord:
-    """The inverse of `encode_record`. Raises `CorruptRecord`, and `FormatMismatch` if the version is newer."""
+    """Decode the stored bytes of a shard's record. Raises `CorruptRecord` if they are damaged, and `FormatMismatch` if a
+    newer program has written them."""
     key = u16(shard)
     try:
         first, incarnation, rows, size, digest, *counts = _HEAD.unpack_from(payload)

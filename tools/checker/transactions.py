@@ -320,7 +320,12 @@ class _Graph:
             self._add_times(happened)
 
     def _add_times(self, happened: Iterable[int]) -> None:
-        """Who ended before whom began. One node for each end makes this a chain, and not an edge for each pair."""
+        """Add the real-time order to the graph: a transaction that succeeded comes before each one that began after its
+        end. `happened` are the numbers of the transactions that took effect.
+
+        An edge for each such pair would be too many. So each end gets a helper node, and these nodes form a chain in order
+        of time.
+        """
         begun = sorted(happened, key=lambda number: self.ops[number].start, reverse=True)
         moment: list[Edge] = []  # what follows the last end
         for number in sorted((n for n in begun if self.ops[n].result == "ok"), key=lambda n: self.ops[n].end):

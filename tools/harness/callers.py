@@ -1,4 +1,4 @@
-"""The clients of the controllers that a test's cluster hands out."""
+"""This module has the special clients of the controllers that `Cluster.controller_client` gives to a test."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from shardkv.tools.cluster.remote.peer_calls import network
 
 
 class _OneController(ControllerCaller):
-    """Calls the one controller that it was given, whatever it hears of other controllers or of a leader."""
+    """This caller sends every request to the one controller that it was given. It ignores what replies say about the leader
+    or about other controllers."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in ("addresses", "likely_leader") or name not in vars(self):
@@ -23,15 +24,19 @@ class _OneController(ControllerCaller):
 
 
 def client_of_one(rpc: RpcClient, address: str, rng: Random) -> ControllerClient:
-    """A client that sends each request to the controller at this address, and follows no redirect."""
+    """Return a client that sends each request to the controller at `address`, and follows no redirect to the leader."""
     client = ControllerClient(rpc, [address], rng)
     client._group = _OneController(rpc, [address], rng=rng)
     return client
 
 
 class ConnectsForEachCall(ControllerClient):
-    """A client that holds no connection between its calls, so it needs no `async with` and works in any event loop. It
-    remembers which controller has answered last, and asks that one first. With `only`, it asks only at that address."""
+    """This client of the controllers opens a new connection for each call, so it needs no `async with` and works in any
+    event loop.
+
+    `manifest()` returns the cluster's present settings, with the controllers' addresses. The client remembers which
+    controller has answered last, and asks that one first. With `only`, it asks only the controller at that address.
+    """
 
     def __init__(self, manifest: Callable[[], Manifest], only: str | None = None) -> None:
         super().__init__(TcpRpcClient(), manifest().controllers)  # which is never opened
@@ -42,7 +47,7 @@ class ConnectsForEachCall(ControllerClient):
 
     @property
     def requests_sent(self) -> int:
-        """See `ControllerClient`."""
+        """Return how many requests this client has sent, over all its connections."""
         return self._sent
 
     async def _call(self, *args: Any, **options: Any) -> Any:

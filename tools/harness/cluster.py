@@ -1,4 +1,7 @@
-"""What a test can do with the peers of a cluster. Each call is checked here, for real and simulated peers alike."""
+"""This module defines `Cluster`: the faults that a test can inject into a cluster, and the conditions that it can wait for.
+
+Each call is checked here, so that real and simulated peers accept and refuse the same calls.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +38,12 @@ from shardkv.tools.inspect.api import Disks, Peer
 
 State = Literal["running", "paused", "down"]
 Side = str | Iterable[str]
-"""The name of a peer, or several names."""
+"""One side of a network fault is given as the name of a peer, or as several names."""
 
 
 class Cluster(ABC):
-    """The cluster of a test with `shardkv_both`, and the base class of `ProcessCluster` and `SimCluster`.
+    """A test uses a `Cluster` to inject faults into peers, links and disks, and to wait until the peers have recovered. The
+    fixture `shardkv_both` starts one. It is also the base class of `ProcessCluster` and `SimCluster`.
 
     Peers are named `server-GROUP-PEER`, and group 0 are the controllers. A call raises `ClusterError` if there is no such
     peer or group, if the peer is not in the state that the call needs, or after `limit_s` seconds.
@@ -50,28 +54,31 @@ class Cluster(ABC):
         self._cuts = Cuts()
         self._disk_faults: dict[str, DiskFaults] = {}
         self._failing: dict[str, Callable[[], bool]] = {}
-        """For each peer whose disk fails: whether one of its commits has met that fault."""
+        """This has a function for each peer with an active `disk_error`. The function tells whether a commit of that peer
+        has failed yet."""
         self._adding: dict[int, trio.Lock] = {}
         self._service = True
-        """Whether group 0 are controllers."""
+        """This is true if the peers of group 0 run the controllers' service, and false if they only store data."""
         self._has_ended = False
         self._awaited: set[tuple[str, str]] = set()
-        """The peers and points of the open blocks of `crash_at`."""
+        """This holds the peer's name and the crash point of each `crash_at` block that is open now."""
 
     @abstractmethod
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """The addresses of the peers by name, of one group or of all."""
+        """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that group."""
 
     @property
     @abstractmethod
     def controllers(self) -> Sequence[str]:
-        """The addresses of the controllers, for `shardkv.connect`."""
+        """Return the addresses of the controllers, which `shardkv.connect` needs to find the cluster."""
 
     def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
-        """Connect a client: `async with cluster.client() as kv`. The options are those of `shardkv.connect`.
+        """Connect a key/value client to the cluster: `async with cluster.client() as kv`. The options are those of
+        `shardkv.connect`.
 
-        With `peer`, each request for the present members of that peer's group goes to that peer, also if it does not lead.
-        Then a call ends at its deadline, with `Unavailable` or `Maybe`. Other groups are reached as usual.
+        Use `peer` to see what one particular peer answers. Each request for a present member of that peer's group then goes
+        to that peer, even if it is not the leader. If the peer cannot serve it, the call ends at its deadline with
+        `Unavailable` or `Maybe`. Other groups are reached as usual.
         """
         if peer is not None:
             group = self.addresses(self._gid_of(peer))
@@ -80,15 +87,20 @@ class Cluster(ABC):
 
     @abstractmethod
     def controller_client(self, *, peer: str | None = None) -> ControllerClient:
-        """A client of the controller peers, which adds and removes groups and moves shards. It needs no closing, and keeps
-        its leader between calls. With `peer`, it asks only that controller, also if that does not lead."""
+        """Return a client of the controllers, with which a test adds and removes groups and moves shards.
+
+        The client needs no closing, and remembers the controllers' leader between calls. With `peer`, it asks only that
+        controller, even if that one is not the leader.
+        """
 
     def sweep_from_here(self) -> None:  # noqa: B027
-        """Tell `sim_cluster_sweep` that the test so far was preparation. Real peers are not swept, and ignore this."""
+        """Mark the end of the test's preparation. `sim_cluster_sweep`, which runs a test again with a crash at each point,
+        then crashes peers only after this call. Real peers are never swept, so for them the call does nothing."""
 
     def workload(self, *, limit_s: float = 30.0) -> AbstractAsyncContextManager[CheckingClients]:
-        """Add clients that check the cluster: `async with cluster.workload() as load`. While the block runs, they read and
-        write a key in each shard, and read the configuration. The keys begin with `workload-`, and stay afterwards.
+        """Run clients in the background that check the cluster's answers: `async with cluster.workload() as load`. While
+        the block runs, they read and write one key in each shard, and read the configuration. The keys begin with
+        `workload-`, and stay afterwards.
 
         Leaving the block raises `AssertionError` if the history is not linearizable, an acknowledged write is lost, the
         configuration went back, or no operation succeeded. All shards and the controllers must answer within `limit_s`
@@ -99,8 +111,11 @@ class Cluster(ABC):
     # --- waiting -----------------------------------------------------------------------------------------------------
 
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
-        """The name of a group's leader. Waits until there is one that is not paused, nor cut off from its majority by
-        `isolate` or `partition`. With `shardkv_both` that majority must also be running."""
+        """Wait until group `gid` has a leader, and return that peer's name.
+
+        A leader does not count if it is paused, or if `isolate` or `partition` has cut it off from a majority of its group.
+        With `shardkv_both`, that majority must also be running. Raises `ClusterError` after `limit_s` seconds.
+        """
         __tracebackhide__ = True
         if not (self._faults.strict or any(self._cuts)):
             claimant = await self._leader(gid, limit_s)
@@ -114,11 +129,11 @@ class Cluster(ABC):
         raise ClusterError(f"group {gid} has no leader after {limit_s:g} s")
 
     async def settle(self, *gids: int, limit_s: float = 30.0) -> None:
-        """Wait until the running peers that reach their leader have stored its changes, in these groups or in all. This
-        ends no fault, and fails if one of the groups has no leader.
+        """Wait until the groups `gids`, or all groups, have caught up: each running peer that can reach its leader has
+        stored the leader's changes. The call ends no fault, and fails if one of the groups has no leader within `limit_s`.
 
-        Without `gids`, it first waits for a running change of the configuration, unless the controllers' leader is cut off
-        from another leader. Clients may go on writing: their later writes are not waited for.
+        Without `gids`, it first waits until a running change of the configuration has ended, unless the controllers' leader
+        is cut off from another group's leader. Clients may go on writing: their later writes are not waited for.
         """
         __tracebackhide__ = True
         for gid in gids:
@@ -140,7 +155,12 @@ class Cluster(ABC):
         raise ClusterError(f"the cluster has not settled after {limit_s:g} s: {'; '.join(late)}")
 
     async def _stored(self, gids: Sequence[int], late: list[str], *, leaders_only: bool = False) -> dict[int, str]:
-        """Wait until each leader's log is stored, and return the leaders. Meanwhile `late` says what is missing."""
+        """Wait until the running peers of these groups have stored all that their leader's log holds now. Return the name
+        of each group's leader. Peers that cannot reach the leader are ignored.
+
+        With `leaders_only`, wait only until each group has a leader. The list `late` is kept filled with sentences that say
+        what is still missing, so that the caller can report them after a timeout.
+        """
         goals: dict[tuple[int, ...], int] = {}
         while True:
             await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
@@ -168,26 +188,27 @@ class Cluster(ABC):
     # --- processes ---------------------------------------------------------------------------------------------------
 
     async def kill(self, name: str) -> None:
-        """`kill -9` one peer. The other peers see its connections close."""
+        """Kill one peer, as `kill -9` does. The other peers see its connections close."""
         __tracebackhide__ = True
         with self._fault("kill", name, is_up=True):
             await self._kill(name)
 
     async def stop(self, name: str) -> None:
-        """Let one peer hand over leadership, store what it has applied, and end."""
+        """Shut one peer down cleanly. It hands over its leadership, stores what it has applied, and exits."""
         __tracebackhide__ = True
         with self._fault("stop", name, is_up=True):
             await self._stop(name)
 
     async def power_cut(self, name: str) -> None:
-        """One peer dies, and the other peers hear only silence. No write to its log or state is torn or taken back."""
+        """Cut the power of one peer. Unlike after `kill`, the other peers see no connection close and hear only silence. No
+        write to the peer's log or state is torn or undone."""
         __tracebackhide__ = True
         with self._fault("power_cut", name, is_up=True):
             await self._power_cut(name)
 
     async def crash_group(self, gid: int) -> list[str]:
-        """Cut the power of all peers of a group at one instant, each as by `power_cut`. Returns the names of those that were
-        up; `start` each of them to end the fault."""
+        """Cut the power of all peers of a group at the same instant, each as `power_cut` does. Return the names of the
+        peers that were up; `start` each of them to end the fault."""
         __tracebackhide__ = True
         self._need_group(gid)
         if not (names := [name for name in self.addresses(gid) if self._state(name) != "down"]):
@@ -197,8 +218,8 @@ class Cluster(ABC):
         return names
 
     async def start(self, name: str, limit_s: float = USABLE_S) -> None:
-        """Start one peer from its disk. Returns when it runs, or has crashed as `crash_at` asks. Outside of `shardkv_both`,
-        a process that does not start raises `ProcessError`."""
+        """Start a peer that is down, with the data on its disk. The call returns when the peer runs, or when it has crashed
+        at a point that `crash_at` has set. Outside of `shardkv_both`, a process that does not start raises `ProcessError`."""
         __tracebackhide__ = True
         with self._fault("start", name):
             self._need_disk(name)
@@ -207,13 +228,13 @@ class Cluster(ABC):
             await self._start(name, limit_s)
 
     def pause(self, name: str) -> None:
-        """Stop the process of a peer for a while (SIGSTOP)."""
+        """Freeze the process of a peer, as SIGSTOP does, until `resume` is called."""
         __tracebackhide__ = True
         with self._fault("pause", name, is_up=True):
             self._pause(name)
 
     def resume(self, name: str) -> None:
-        """Continue the process of a peer (SIGCONT)."""
+        """Let a paused peer continue, as SIGCONT does."""
         __tracebackhide__ = True
         with self._fault("resume", name, is_up=True):
             if self._faults.strict and f"pause {name}" not in self._faults.lines:  # a sweep may have ended the pause
@@ -223,12 +244,13 @@ class Cluster(ABC):
     def crash_at(
         self, name: str, point: str, *, occurrence: int = 1, limit_s: float = REACH_S
     ) -> AbstractAsyncContextManager[None]:
-        """While the block runs, a peer dies as by `kill -9` when it reaches a named point;
-        `docs/testing/crash-points.md` lists them.
-        Leaving the block waits until that has happened, at most `limit_s`.
+        """Make a peer die, as by `kill -9`, when it reaches a named point in its code: `async with cluster.crash_at(name,
+        point)`. `docs/testing/crash-points.md` lists the points. Leaving the block waits until the peer has crashed, at
+        most `limit_s` seconds.
 
-        The peer dies the `occurrence`-th time, counted from now or from its latest start. It may be down now: then `start` it
-        in the block. Raises `ClusterError` if there is no such peer or point, or if the peer does not get there.
+        The peer dies when it reaches the point for the `occurrence`-th time, counted from now or from its latest start. The
+        peer may be down now: then `start` it in the block. Raises `ClusterError` if there is no such peer or point, or if
+        the peer does not reach the point.
         """
         return self._faults.must_enter("crash_at", partial(self._crash_at, name, point, occurrence, limit_s))
 
@@ -276,30 +298,32 @@ class Cluster(ABC):
     # --- cuts --------------------------------------------------------------------------------------------------------
 
     def isolate(self, name: str) -> None:
-        """Cut a peer off from all other peers, also from later ones, until `heal`. Clients still reach it."""
+        """Cut the links between one peer and all other peers, until `heal` is called. This includes peers that are added
+        later. Clients still reach the peer."""
         __tracebackhide__ = True
         with self._fault("isolate", name):
             self._cut(self._cuts._replace(isolated=(*self._cuts.isolated, name)))
 
     def partition(self, *sides: Iterable[str]) -> None:
-        """Cut the links between peers of different sides, until `heal` or the next `partition`. A side is a name or
-        several. Clients, and peers that are on no side, still reach all."""
+        """Split the network: peers on different sides cannot reach each other, until `heal` or the next `partition`. Each
+        side is one peer's name or several names. Clients, and peers that are on no side, still reach all peers."""
         __tracebackhide__ = True
         parts = self._sides("a partition needs two or more sides", sides)
         with self._fault(f"partition {' | '.join(map(', '.join, parts))}", parts[0][0], named=False):
             self._cut(self._cuts._replace(sides=parts))
 
     def cut_one_way(self, sources: Side, targets: Side) -> None:
-        """Drop what the `sources` send to the `targets`, until `heal`. Each is a name or several. Messages in the other
-        direction still arrive, until their connection times out after a few seconds, as behind a firewall."""
+        """Drop the messages that the peers `sources` send to the peers `targets`, until `heal` is called. Each argument is
+        one name or several. Messages in the other direction still arrive, until their connection times out after a few
+        seconds, as behind a firewall."""
         __tracebackhide__ = True
         ones, others = self._sides("a one-way cut needs two sides", (sources, targets))
         with self._fault(f"cut_one_way {', '.join(ones)} -> {', '.join(others)}", ones[0], named=False):
             self._delay([(one, other, inf) for one in ones for other in others])
 
     def slow_link(self, one: Side, other: Side, delay_s: float = 0.2) -> None:
-        """Delay the messages between two sides by `delay_s` in each direction, until `heal`. A side is a name or several.
-        A later call replaces the delay of the same link."""
+        """Delay the messages between the peers `one` and the peers `other` by `delay_s` in each direction, until `heal` is
+        called. Each side is one name or several. A later call replaces the delay of the same link."""
         __tracebackhide__ = True
         ones, others = self._sides("a slow link needs two sides", (one, other))
         _need_delay(delay_s)
@@ -319,7 +343,8 @@ class Cluster(ABC):
         return parts
 
     def heal(self) -> None:
-        """End the faults of links: `isolate`, `partition`, `cut_one_way` and `slow_link`. For disks see `heal_disk`."""
+        """Repair the network: end every `isolate`, `partition`, `cut_one_way` and `slow_link`. To repair a disk, use
+        `heal_disk`."""
         if any(self._cuts):
             self._cut(Cuts())
         self._faults.lines.append("heal")
@@ -330,23 +355,27 @@ class Cluster(ABC):
     # --- disks -------------------------------------------------------------------------------------------------------
 
     async def slow_disk(self, name: str, delay_s: float = 0.2) -> None:
-        """Make each commit of a peer take `delay_s` longer, until `heal_disk`. A peer exits if a write to its log takes
-        5 s."""
+        """Make each commit to a peer's disk take `delay_s` longer, until `heal_disk` is called. A peer exits if a write to
+        its log takes 5 s."""
         __tracebackhide__ = True
         _need_delay(delay_s)
         with self._fault(f"slow_disk {name} by {delay_s:g} s", name, named=False):
             await self._break_disk(name, delay_s=delay_s)
 
     async def disk_full(self, name: str) -> None:
-        """Leave no free space on the disk of a peer, until `heal_disk`. Returns when the peer and its leader have noticed.
-        A full leader hands over. While no majority has space, puts raise `Unavailable`, and deletes still work."""
+        """Leave no free space on the disk of a peer, until `heal_disk` is called. The call returns when the peer and its
+        leader have noticed.
+
+        A leader whose disk is full hands its leadership over. While no majority of the group has space, puts raise
+        `Unavailable`, and deletes still work.
+        """
         __tracebackhide__ = True
         with self._fault("disk_full", name):
             await self._break_disk(name, is_full=True)
 
     async def disk_error(self, name: str) -> None:
-        """Make each commit of a running peer fail, until `heal_disk`. So the peer exits when it next writes. If it never
-        does, the fault has had no effect, which fails a test with `shardkv_both`."""
+        """Make each commit to the disk of a running peer fail, until `heal_disk` is called. The peer therefore exits when
+        it next writes. If it never writes, the fault has had no effect, and a test with `shardkv_both` fails."""
         __tracebackhide__ = True
         with self._fault("disk_error", name, is_up=True):
             has_failed = self._watch_disk_error(name)
@@ -356,8 +385,9 @@ class Cluster(ABC):
                 self._faults.checks.append(self._unmet_disk_errors)
 
     async def heal_disk(self, name: str, limit_s: float = REACH_S) -> None:
-        """End `slow_disk`, `disk_full` and `disk_error` of a peer. After `disk_error` it first waits until a write has failed
-        and the peer is down, at most `limit_s`; then `start` the peer."""
+        """Repair the disk of a peer: end its `slow_disk`, `disk_full` and `disk_error`. After `disk_error`, the call first
+        waits until a write has failed and the peer is down, at most `limit_s` seconds. The test must then `start` the peer.
+        """
         __tracebackhide__ = True
         with self._fault("heal_disk", name):
             if name not in self._disk_faults:
@@ -386,7 +416,8 @@ class Cluster(ABC):
         await self._set_disk(name, self._disk_faults.get(name, DiskFaults())._replace(**faults))
 
     async def _set_disk(self, name: str, faults: DiskFaults) -> None:
-        """Returns when the peer and its leader act on a change of its free space. A real peer looks once a second."""
+        """Replace the faults of a peer's disk with `faults`. If that fills or frees the disk, wait until the peer and its
+        leader have noticed. A real peer checks its free space once a second."""
         __tracebackhide__ = True
         was_full = self._disk_faults.get(name, DiskFaults()).is_full
         self._put_disk_faults({one: its for one, its in {**self._disk_faults, name: faults}.items() if any(its)})
@@ -403,7 +434,7 @@ class Cluster(ABC):
         raise ClusterError(f"{name} or its leader has not noticed the change of its free space after {REACH_S:g} s")
 
     async def wipe(self, name: str) -> None:
-        """Erase the disk of a peer that is down. It cannot start until `replace`."""
+        """Erase the disk of a peer that is down. The peer cannot start again until `replace` gives it a new disk."""
         __tracebackhide__ = True
         with self._fault("wipe", name, is_up=False):
             self._need_disk(name)
@@ -428,9 +459,12 @@ class Cluster(ABC):
         await trio.lowlevel.checkpoint()
 
     async def replace(self, name: str, limit_s: float = REPLACE_S) -> None:
-        """Give a peer that is down an empty disk and start it, like `shardkv peer replace`. A majority of its group must
-        agree without it; otherwise it keeps its old disk. Waits until the peer may vote, unless a fault holds that up.
-        The new disk has none of the old one's faults."""
+        """Give a peer that is down an empty disk and start it, as `shardkv peer replace` does.
+
+        A majority of the peer's group must agree without it; otherwise the peer keeps its old disk. The call waits until
+        the peer has caught up and may vote, unless another fault prevents that. The new disk has none of the old disk's
+        faults.
+        """
         __tracebackhide__ = True
         if name in self._failing:  # the peer may not have exited yet
             await self._heal_disk(name, REACH_S)
@@ -450,20 +484,22 @@ class Cluster(ABC):
 
     @abstractmethod
     async def disks(self) -> Disks:
-        """The disks of all peers, as a `shardkv.disks.Disks`. Those of simulated peers are copies."""
+        """Open the disks of all peers for reading, and return them as a `shardkv.disks.Disks`. The disks of simulated peers
+        are copies, made at the time of the call."""
 
     async def disk(self, name: str) -> Peer:
-        """The disk of a peer, whether it runs or not, as a `shardkv.disks.Peer`. Call it again to see what has changed: of
-        a simulated peer it is a copy. Raises `shardkv.disks.DiskError`."""
+        """Open the disk of one peer for reading, whether the peer runs or not, and return it as a `shardkv.disks.Peer`. The
+        disk of a simulated peer is a copy, so call this again to see later changes. Raises `shardkv.disks.DiskError`."""
         self._need_peer(name)
         return await self._disk(name)
 
     async def stored_config(self, name: str) -> ShardConfig:
-        """The configuration that one controller peer would recover from its own disk, whether it runs or is dead. No peer
-        is asked. A running peer may take two seconds to store that a change is committed.
+        """Return the configuration that the controller `name` would recover from its own disk, whether it runs or is dead.
+        Only the disk is read, and no peer is asked. A running peer may take two seconds to store that a change is
+        committed.
 
-        Raises `ClusterError` if `name` is no controller, or its disk has no configuration that can be read. So it does if
-        the disk is damaged, or is that of another peer.
+        Raises `ClusterError` if `name` is not a controller, if its disk has no readable configuration, if the disk is
+        damaged, or if the disk belongs to another peer.
         """
         self._controller_address(name)
         return await self._stored_config(name)
@@ -485,8 +521,8 @@ class Cluster(ABC):
     # --- members -----------------------------------------------------------------------------------------------------
 
     async def add_peer(self, gid: int, limit_s: float = USABLE_S) -> str:
-        """Add a new peer to a group and start it, like `shardkv peer add`. Waits until it votes, and returns its name.
-        Numbers of peers are never used again."""
+        """Add a new peer to a group and start it, as `shardkv peer add` does. Wait until it has become a voter, and return
+        its name. The new peer never gets the number of an earlier peer."""
         __tracebackhide__ = True
         self._need_group(gid)
         with self._fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
@@ -498,8 +534,8 @@ class Cluster(ABC):
         return name
 
     async def remove_peer(self, name: str, limit_s: float = USABLE_S) -> None:
-        """Remove a peer from its group, like `shardkv peer remove`, whether it runs or not. It ends, and is no longer in
-        `addresses`. The group refuses if no majority would work without the peer."""
+        """Remove a peer from its group, as `shardkv peer remove` does, whether the peer runs or not. The peer exits, and is
+        no longer in `addresses`. The group refuses if it would have no working majority without the peer."""
         __tracebackhide__ = True
         with self._fault("remove_peer", name), self._changing_members(f"{name} was not removed", limit_s):
             await self._remove_peer(name)
@@ -547,7 +583,11 @@ class Cluster(ABC):
 
     @contextmanager
     def _fault(self, call: str, name: str, *, is_up: bool | None = None, named: bool = True) -> Iterator[None]:
-        """Check that a peer exists and `is_up` or not, and put the call into the report."""
+        """Wrap the injection of one fault: check that it is possible, and record it for the test's report.
+
+        The peer `name` must exist. It must be up if `is_up` is true, and down if `is_up` is false. The report shows `call`,
+        followed by the peer's name if `named` is true, and marks the line as not finished if the block raises.
+        """
         __tracebackhide__ = True
         self._need_peer(name)
         if self._has_ended:
@@ -572,15 +612,15 @@ class Cluster(ABC):
 
     @abstractmethod
     def _down(self) -> dict[str, str]:
-        """The peers that are down, each with the reason."""
+        """Return the names of the peers that are down, each with a sentence that says why."""
 
     @abstractmethod
     async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
-        """Of those of these running peers that answer."""
+        """Ask these running peers for their role and log positions. Peers that do not answer are left out of the result."""
 
     @abstractmethod
     async def _leader(self, gid: int, limit_s: float) -> str:
-        """The peer that claims to lead in the latest term."""
+        """Wait for a peer of the group that claims to be the leader in the latest term, and return its name."""
 
     @abstractmethod
     async def _kill(self, name: str) -> None: ...
@@ -600,7 +640,8 @@ class Cluster(ABC):
 
     @abstractmethod
     async def _flush_now(self, gids: Sequence[int]) -> None:
-        """Spare `settle` the wait for the timers by which the running peers of these groups store their state."""
+        """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for their
+        timers."""
 
     @abstractmethod
     async def _start(self, name: str, limit_s: float) -> None: ...
@@ -619,30 +660,33 @@ class Cluster(ABC):
 
     @abstractmethod
     def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
-        """Set a trap for as long as the block runs. If it has struck, its victim has ended when the block is left."""
+        """Make the peer crash when it reaches `point` for the `occurrence`-th time, for as long as the block runs. If the
+        crash has happened, the peer has exited by the time that the block is left."""
 
     @abstractmethod
     def _cut(self, cuts: Cuts) -> None:
-        """Put these cuts into force, and into `_cuts`."""
+        """Make `cuts` the network's only faults, and remember them in `_cuts`."""
 
     @abstractmethod
     def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
-        """Put these faults into force, and into `_disk_faults`. They outlast a restart."""
+        """Make `faults`, by peer name, the only faults of disks, and remember them in `_disk_faults`. They stay in force
+        when a peer restarts."""
 
     @abstractmethod
     def _watch_disk_error(self, name: str) -> Callable[[], bool]:
-        """A function that says whether `disk_error` has made a commit of this peer fail since now."""
+        """Return a function that tells whether `disk_error` has made a commit of this peer fail since this call."""
 
     @abstractmethod
     def _has_disk(self, name: str) -> bool: ...
 
     @abstractmethod
     def _change_last_entry(self, name: str, change: Callable[[bytes, bytes], bytes]) -> bool:
-        """Store `change(key, record)` in its place, with no new checksum. False if the log is empty."""
+        """Overwrite the stored record of the peer's last log entry with `change(key, record)`, without computing a new
+        checksum. Return False if the log is empty."""
 
     @abstractmethod
     def _all_disks(self) -> Path:
-        """A directory with the disks of all peers as they are now."""
+        """Return a directory that holds the disks of all peers as they are now, one subdirectory for each peer."""
 
     @abstractmethod
     async def _disk(self, name: str) -> Peer: ...

@@ -1,4 +1,5 @@
-"""The named points at which a test can crash a peer, real or simulated."""
+"""This module lists the named points in a peer's code at which a test can crash it, and words the reasons why a peer is
+down."""
 
 from __future__ import annotations
 
@@ -8,34 +9,35 @@ from typing import Protocol
 from shardkv.store.failpoints import FAILPOINTS
 
 REACH_S = 10.0
-"""How long a peer has to reach its point when the block of `crash_at` is over."""
+"""When a block of `crash_at` ends, the peer has this many seconds left to reach its crash point."""
 LOOK_S = 0.01
 OCCURRENCE_MAX = 999_999_999
-"""The most that the text of a failpoint can say."""
+"""This is the largest `occurrence` that `crash_at` accepts, because a failpoint's setting cannot express a larger count."""
 
 KILLED, STOPPED, POWER_CUT = "the test killed it", "the test stopped it", "the test cut its power"
 REMOVED = "the test removed it from its group"
 
 
 def points() -> dict[str, str]:
-    """All named points in the order of their names, each with its description."""
+    """Return the description of every named crash point, by the point's name and in alphabetical order."""
     import_module("shardkv.ctrler.service")  # which loads all of a peer
     return {name: FAILPOINTS[name].what for name in sorted(FAILPOINTS)}
 
 
 def crashed_at(point: str) -> str:
-    """Why a peer is down that has reached its point."""
+    """Return the sentence by which a report explains that a peer is down because it has reached this crash point."""
     return f"it crashed at {point}, as the test asked"
 
 
 def down_lines(down: dict[str, str]) -> list[str]:
-    """The first lines of the report of a failed test. `down` has the reason by the name of the peer."""
+    """Return the first lines of a failed test's report: one for each peer that is down. `down` maps a peer's name to the
+    reason."""
     return [f"{name} is down: {why}" for name, why in sorted(down.items())]
 
 
 class Trap(Protocol):
-    """Crashes one peer at one point, once."""
+    """A trap crashes one peer once, when the peer reaches one named point in its code."""
 
     def has_struck(self) -> bool:
-        """Whether the peer has crashed there. It may run again by now."""
+        """Return whether the peer has crashed at the trap's point. The peer may have been started again since."""
         ...

@@ -1,4 +1,5 @@
-"""The faults of a test, and those that had no effect."""
+"""This module records the faults that a test injects, and finds those that had no effect, for example for lack of an
+`await`."""
 
 from __future__ import annotations
 
@@ -19,38 +20,44 @@ T = TypeVar("T")
 
 
 class TimedLines(list[str]):
-    """Lines that remember when they were appended. A line that is replaced keeps its time."""
+    """This list of lines also keeps, in `times_ms`, when each line was appended. A line that is replaced keeps its time."""
 
     def __init__(self) -> None:
         super().__init__()
         self.times_ms: list[int] = []
 
     def append(self, line: str) -> None:
-        """Add a line at the present wall time, which is virtual in a `World`."""
+        """Add a line, and record the present wall time for it. In a simulation (`World`), that time is virtual."""
         super().append(line)
         self.times_ms.append(int(time.time() * 1000))
 
 
 class FaultLog:
-    """A fault without effect is an error if the log is `strict`, as in `shardkv_both`. Otherwise it is a warning."""
+    """A fault log records what one test has done to its cluster, and the test's mistakes, such as a fault that had no
+    effect.
+
+    A mistake is an error if the log is `strict`, as it is with the fixture `shardkv_both`. Otherwise it is a warning.
+    """
 
     def __init__(self, *, strict: bool = False) -> None:
         self.strict = strict
         self.lines = TimedLines()
-        """What the test has done to its peers, in order."""
+        """These lines say what the test has done to its peers, in order."""
         self.events: list[tuple[int, str, str]] = []
-        """What else belongs into the story of a failure: the wall time in ms, the peer or client, and the text."""
+        """These are further events for the timeline of a failed test. Each has the wall time in ms, the name of the peer or
+        client, and the text."""
         self.remarks: list[str] = []
-        """What the summary says about the test, whether it passes or fails."""
+        """These sentences are printed in the summary of the test, whether it passes or fails."""
         self.checks: list[Callable[[], Iterable[str]]] = []
-        """They describe faults that had no effect, each fault once."""
+        """These functions are called at the end of the test. Each returns a sentence for every fault that had no effect,
+        and reports a fault only once."""
         self.missed: list[str] = []
-        """Mistakes that cannot be raised where they show."""
+        """These are mistakes that could not be raised at the place where they were noticed. `at_end` reports them."""
         self._blocks: dict[object, str] = {}
         self._calls: deque[tuple[Coroutine[Any, Any, Any], str]] = deque()
 
     def tell(self, mistakes: Iterable[str]) -> None:
-        """Raise `WrongCall` or warn, if there are any."""
+        """Report these mistakes to the test, if there are any: raise `WrongCall` if the log is strict, and warn otherwise."""
         __tracebackhide__ = True
         if (text := "\n".join(mistakes)) and self.strict:
             raise WrongCall(text)
@@ -58,7 +65,8 @@ class FaultLog:
             warnings.warn(text, stacklevel=2)
 
     def at_end(self) -> list[str]:
-        """The mistakes that the test was not told of. Only now is it certain that a call will never be awaited."""
+        """Return the mistakes that have not been reported to the test yet, one sentence each. Call this when the test has
+        ended, because only then is it certain that a call will never be awaited or a block never entered."""
         found, self.missed = [*self.missed, *self._blocks.values()], []
         for call, text in self._calls:
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
@@ -70,7 +78,8 @@ class FaultLog:
     def must_enter(
         self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]
     ) -> AbstractAsyncContextManager[T]:
-        """`make()` for the function `name` to return. Not to enter it is a mistake."""
+        """Wrap the context manager that `make()` builds, so that it counts as a mistake if the test never enters it with
+        `async with`. `name` is the function that the test has called, for the message."""
         blocks, key = self._blocks, object()
         blocks[key] = _forgotten(name, "async with", 3)
 
@@ -91,7 +100,8 @@ class FaultLog:
         return made
 
     def must_await(self, target: T) -> T:
-        """Not to await a public async method of `target` is a mistake from now on. Python itself only warns. Returns it."""
+        """Wrap the public async methods of `target` in place, so that it counts as a mistake if the test calls one without
+        `await`. Python itself would only warn. Return `target`."""
 
         def watched(method: Callable[..., Any]) -> Callable[..., Any]:
             @wraps(method)

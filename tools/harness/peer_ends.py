@@ -1,4 +1,5 @@
-"""Finds the peers that have ended although the test did not kill or stop them, and tells bugs from other causes."""
+"""This module reads the log file of a real peer to find out when it exited without the test's order, and whether a bug was
+the cause."""
 
 from __future__ import annotations
 
@@ -13,7 +14,11 @@ from shardkv.tools.inspect.ask.last_words import TRACEBACK
 
 
 class PeerEnd(NamedTuple):
-    """One end of a peer. Only a bug has a `traceback`. `is_planned` means that the test has set a crash point for it."""
+    """This describes one exit of a peer: when it happened and why.
+
+    `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test had
+    set.
+    """
 
     time_ms: int
     peer: str
@@ -23,8 +28,11 @@ class PeerEnd(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """What one start of a peer has logged. It began between the offsets `after` and `upto` of the log. `text` are the lines
-    that are no events."""
+    """This holds what a peer has logged between one start and the next.
+
+    The process was started when the log file's size was above `after` and at most `upto` bytes. `events` are the structured
+    lines, and `text` the other lines, such as those of a traceback.
+    """
 
     after: int
     upto: int
@@ -33,7 +41,11 @@ class _Run(NamedTuple):
 
 
 def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], str]) -> Iterator[PeerEnd]:
-    """The ends of a real peer, from its log. `ended_by_test` says how, by name and by the offset of that start."""
+    """Read the log file of a real peer, and yield each exit that was not simply a kill or stop by the test.
+
+    `ended_by_test` says how the test has ended processes. Its keys are a peer's name and the size of the log file when that
+    process was started.
+    """
     if not process.log_file.exists():
         return
     until = time.monotonic() + LAST_WORDS_S

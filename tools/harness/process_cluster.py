@@ -1,4 +1,4 @@
-"""`ProcessCluster`: a local cluster for a test, which ends with the test."""
+"""This module defines `ProcessCluster`, which runs a cluster of real processes on this machine for the duration of a test."""
 
 from __future__ import annotations
 
@@ -53,16 +53,19 @@ T = TypeVar("T")
 @LocalCluster.register  # it was one in the first release
 @with_old_members
 class ProcessCluster(Cluster):
-    """A cluster of real processes on this machine. It runs inside a `with` or `async with` block, and all its processes end
-    with the block.
+    """A `ProcessCluster` runs a cluster of real processes on this machine, for a test. It runs inside a `with` or `async
+    with` block, and all its processes end with the block.
 
     It has the calls of `Cluster`, and `up(cluster.layout)` starts all peers that are down. Most calls are async: without
     `async`, use `cluster.run(cluster.kill, "server-1-0")`.
     """
 
     def __init__(self, folder: Path, *, cuts: bool = False, **layout: Any) -> None:
-        """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others. The faults of links, power cuts,
-        and slow, full or failing disks need `cuts=True`, which makes the peers a little slower."""
+        """Prepare a cluster that keeps its files in `folder`. Its processes start when the `with` block is entered.
+
+        `layout` takes the fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others. The faults of links, power
+        cuts, and slow, full or failing disks need `cuts=True`, which makes the peers a little slower.
+        """
         super().__init__()
         share_token()
         self._local = LocalCluster(folder)
@@ -72,20 +75,22 @@ class ProcessCluster(Cluster):
         self._turn = trio.Lock()
         self._traps: list[ProcessTrap] = []
         self._ended_by_test: dict[tuple[str, int], str] = {}
-        """How, by the name of the peer and the beginning of that start in its log."""
+        """This says how the test has ended each process. A key is the peer's name and the size of its log file when that
+        process was started."""
         self._down_at_end: dict[str, str] | None = None
         self.folder = self._local.folder
-        """The cluster's directory, for `--dir`."""
+        """This is the cluster's directory. Pass it to the option `--dir` of a `shardkv` command."""
         self.layout = Layout(**layout_fields(layout))
-        """What the cluster was created with, for `up`."""
+        """This is the `Layout` that the cluster was created with. Pass it to `up` to start the peers that are down."""
 
     @property
     def controllers(self) -> list[str]:
-        """The addresses of the controllers, which clients need to connect."""
+        """Return the addresses of the controllers, which clients need to connect."""
         return list(self.addresses(0).values())
 
     def controller_client(self, *, peer: str | None = None) -> ControllerClient:
-        """See `Cluster.controller_client`."""
+        """Return a client of the controllers, which adds and removes groups and moves shards. It needs no closing. With
+        `peer`, it asks only that controller."""
         only = None if peer is None else self._controller_address(peer)
         return ConnectsForEachCall(lambda: self._local.manifest, only)
 
@@ -97,11 +102,12 @@ class ProcessCluster(Cluster):
         await snapshot_processes(self._local, gid, limit_s, left_out)
 
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run `await work(*args)` in a test without `async`."""
+        """Run `await work(*args)` in a new event loop, and return its result. This lets a test without `async` use the
+        async calls."""
         return trio.run(work, *args)
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """The addresses of the peers by name, of one group or of all."""
+        """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that group."""
         if gid is not None and self._faults.strict:
             self._need_group(gid)
         return self._local.addresses(gid)
@@ -166,8 +172,12 @@ class ProcessCluster(Cluster):
         self._ended_by_test.setdefault((name, process.log_start), REMOVED)
 
     async def _flush_now(self, gids: Sequence[int]) -> None:
-        """While the controllers work on a change or clean up after it, the timers stay in charge. Otherwise `settle` could
-        return between two of their steps."""
+        """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for their
+        timers.
+
+        Nothing is asked while the controllers work on a change of the configuration or clean up after one. Otherwise
+        `settle` could return between two of their steps.
+        """
 
         async def ask(rpc: RpcClient, name: str) -> None:
             with suppress(CallFailed):
@@ -199,7 +209,8 @@ class ProcessCluster(Cluster):
 
     @asynccontextmanager
     async def _starting(self, name: str) -> AsyncIterator[None]:
-        """Tasks take turns, because a start holds the lock of the directory. A crash that the test wants is no error."""
+        """Wrap the start of a peer. Only one task at a time may be inside, because a start holds the lock of the cluster's
+        directory. A start that fails because the peer has crashed at a point of `crash_at` raises no error."""
         waiting = self._waiting_traps(name)
         try:
             async with self._turn:
@@ -255,7 +266,7 @@ class ProcessCluster(Cluster):
         return self.folder
 
     async def disks(self) -> Disks:
-        """See `Cluster.disks`."""
+        """Open the directories of all peers for reading, and return them as a `shardkv.disks.Disks`."""
         return await trio.to_thread.run_sync(open_disks, self.folder)
 
     async def _disk(self, name: str) -> Peer:
@@ -280,7 +291,8 @@ class ProcessCluster(Cluster):
         return {process.name: why(process) for process in started if not process.is_running()}
 
     def _report(self) -> list[str]:
-        """For the report of a failed test: who was down when it failed, the errors of all starts, and where the logs are."""
+        """Return the lines for the report of a failed test: which peers were down when it failed, the errors with which
+        processes have exited, and where the log files are."""
         down = self._down() if self._down_at_end is None else self._down_at_end
         return [*down_lines(down), *self._log_lines()]
 

@@ -1,4 +1,4 @@
-"""How far the peers of a test's cluster are, and who leads."""
+"""This module describes how far each peer of a test's cluster has got with its log, and finds the leader of a group."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from shardkv.tools.inspect.ask.reader import Unreadable
 
 
 class Progress(NamedTuple):
-    """Of one peer. `commit`, `snapshot` and `last` are indexes of its log; `voters` are the names of its group's voters."""
+    """This is the Raft role, the term and the log positions of one peer at one moment.
+
+    `commit` is the index of the last committed entry, `snapshot` that of the last entry whose effect is in the stored
+    state, and `last` that of the log's last entry. `voters` are the names of the voters of the peer's group.
+    """
 
     role: str
     term: int
@@ -21,7 +25,8 @@ class Progress(NamedTuple):
     recovering: bool = False
     voters: tuple[str, ...] = ()
     no_space: tuple[str, ...] = ()
-    """The names of the peers that it knows to be short of space: its own, and those of its followers."""
+    """These are the names of the peers that this peer knows to be short of disk space: itself, and its followers if it
+    leads."""
 
     def __str__(self) -> str:
         role = f"{'recovering ' * self.recovering}{self.role}"
@@ -29,7 +34,11 @@ class Progress(NamedTuple):
 
 
 def followed_leader(group: Mapping[str, Progress], reaches: Callable[[str, str], bool]) -> str | None:
-    """The leader that reaches a majority in its term. `group` has the peers that run."""
+    """Return the name of the leader that can reach a majority of voters in its own term, or None if there is none.
+
+    `group` has the progress of the group's running peers, by name. `reaches(a, b)` tells whether the network connects two
+    peers.
+    """
     for name, its in group.items():
         near = [one for one in its.voters if one in group and group[one].term == its.term and reaches(name, one)]
         if its.role == "leader" and 2 * len(near) > len(its.voters):
@@ -38,7 +47,8 @@ def followed_leader(group: Mapping[str, Progress], reaches: Callable[[str, str],
 
 
 def stored_progress(state: str, directory: Path) -> str:
-    """For a report: what the disk says of a peer that does not answer."""
+    """Describe a peer that does not answer, for a report: its `state` ("down", for example), and the term and log positions
+    that are stored in its `directory`."""
     try:
         head = heading_of(directory)
     except Unreadable as error:

@@ -1,4 +1,4 @@
-"""Makes the peers of a group write a snapshot and compact their logs now, for tests and the demo."""
+"""This module makes the peers of a group write a snapshot and compact their logs now, for tests and the demo."""
 
 from __future__ import annotations
 
@@ -17,17 +17,22 @@ SNAPSHOT_S = 30.0
 POLL_S = 0.01
 
 Compact = Callable[[str, int, bool], Awaitable[tuple[bool, int]]]
-"""Calls `Node.compact_to` on the peer with this name."""
+"""A function of this type calls `Node.compact_to(index, prepare)` on the peer with the given name. It returns whether the
+peer is done, and the index of the peer's last log entry."""
 
 
 async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Compact, limit_s: float) -> None:
-    """See `Cluster.snapshot`. `running` names the group's peers that are neither down nor paused."""
+    """Make each running peer of group `gid` write a snapshot and compact its log, and wait until all have done so.
+
+    `running()` returns the names of the group's peers that are neither down nor paused, and `compact` sends the request to
+    one of them. Raises `ClusterError` if no peer runs, or after `limit_s` seconds.
+    """
     __tracebackhide__ = True
     if not (waiting := running()):
         raise ClusterError(f"group {gid} cannot write a snapshot: none of its peers is running")
 
     async def until_all_done(index: int, *, prepare: bool) -> int:
-        """Returns the last index of the longest log."""
+        """Repeat the request until every running peer says that it is done. Return the last index of the longest log."""
         while True:
             answers = {name: await compact(name, index, prepare) for name in running()}
             if not (late := [name for name, (done, _) in answers.items() if not done]):
@@ -49,7 +54,8 @@ async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Co
 async def snapshot_processes(
     cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_S, left_out: Sequence[str] = ()
 ) -> None:
-    """`snapshot_group` for real processes."""
+    """Make the real processes of group `gid` write a snapshot and compact their logs, and wait until they have. Peers that
+    are down, paused or named in `left_out` are skipped."""
     __tracebackhide__ = True
 
     def running() -> list[str]:

@@ -1,4 +1,4 @@
-"""The configuration that a controller would recover from its own directory."""
+"""This module reads from a controller's directory which configuration the controller would recover at its next start."""
 
 from __future__ import annotations
 
@@ -12,7 +12,12 @@ from shardkv.tools.inspect.ask.reader import Unreadable, peer_info
 
 
 def read_stored_config(directory: Path, cluster: bytes, shards: int) -> ShardConfig:
-    """See `Cluster.stored_config`. The directory is named after its peer, and `cluster` is the cluster's id."""
+    """Return the configuration that a controller would recover from `directory`, or raise `ClusterError` if none can be
+    read.
+
+    The directory must be named after its peer, and belong to the cluster whose id is `cluster`. If no configuration has
+    been stored yet, the result is the initial one for `shards` shards.
+    """
     try:
         info = peer_info(directory)
     except Unreadable as error:
@@ -26,7 +31,8 @@ def read_stored_config(directory: Path, cluster: bytes, shards: int) -> ShardCon
 
 
 def _why_no_config(info: dict[str, Any], name: str, cluster: bytes) -> str:
-    """Why `info` does not say which configuration the peer `name` would recover. Empty if it does."""
+    """Return why a directory cannot tell which configuration the peer `name` would recover, or "" if it can. `info` is what
+    `peer_info` has read from the directory, and `cluster` is the expected id of the cluster."""
     owner, config = peer_name(info["gid"], info["peer"]), info["config_committed"]
     if (owner, info["cluster"]) != (name, cluster.hex()):
         return f"its directory is that of {owner} of cluster {info['cluster']}"

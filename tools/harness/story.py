@@ -1,4 +1,5 @@
-"""The story of a failed test: `inspect`'s timeline of the peers' disks, with the test's own events among its lines."""
+"""This module builds the timeline in the report of a failed test: the events on the peers' disks, merged with the test's
+own."""
 
 from __future__ import annotations
 
@@ -13,15 +14,21 @@ from shardkv.tools.inspect.judge.timeline import Event, events
 from shardkv.tools.inspect.show.timeline_text import timeline_lines
 
 DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move")
-"""These kinds of events would drown the others. `shardkv inspect timeline` shows them."""
+"""The timeline leaves out these kinds of events, because they would drown the others. `shardkv inspect timeline` shows
+them."""
 ENDS = ("crash", "stop", "error")
-"""The test knows better than the disks when and why a peer has ended."""
+"""These kinds of events are not taken from the disks, because the test knows better when and why a peer has exited."""
 SET_UP = ("leader", "in-force")
-"""What is told of the time before the cluster was ready."""
+"""Only these kinds of events are shown from the time before the cluster was ready."""
 
 
 def story_lines(folder: Path, own: Iterable[tuple[int, str, str]], ready_ms: int) -> list[str]:
-    """`folder` has the disks. `own` are the test's events: the wall time in ms, who it was, and the text."""
+    """Return the lines of a failed test's timeline, in order of time.
+
+    `folder` holds the peers' directories, from which their events are read. `own` are the test's events, each with the wall
+    time in ms, who acted, and the text. `ready_ms` is the wall time at which the test got its cluster; most earlier events
+    are left out.
+    """
     found = [Event(time_ms, who, 0, "test", 0, text) for time_ms, who, text in own]
     try:
         scope = scope_of([folder])

@@ -1,4 +1,5 @@
-"""The clients of `Cluster.workload`, which use a cluster while a test injects faults, and then check what they saw.
+"""This module has the clients of `Cluster.workload`. They use a cluster while a test injects faults, and then check what
+they saw.
 
 Each shard has one key. Each client has a task for each key, so a group that is down holds up only its own shards. One
 client never writes: a writer soon leaves a leader that is cut off, and would not see the stale values that it serves.
@@ -35,17 +36,17 @@ from shardkv.tools.harness.fault_log import FaultLog
 from shardkv.tools.inspect.words import clock, named
 
 CLIENTS = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
-"""The share of puts among the operations of each client."""
+"""This gives the name of each client, and which fraction of its operations are puts. The other operations are gets."""
 OPERATIONS_PER_S = 100
-"""The rate of all clients together, if the cluster answers at once."""
+"""All clients together do about this many operations per second, if the cluster answers at once."""
 DEADLINE_S = 10.0
 PAUSE_S = 0.1
-"""The time between two reads of the configuration, and before a failed operation is repeated."""
+"""The clients wait this many seconds between two reads of the configuration, and before they repeat a failed operation."""
 NOTHING = "no operation of the workload succeeded"
 
 
 class Target(Protocol):
-    """What the clients need of a `Cluster`."""
+    """This protocol lists the parts of a `Cluster` that the workload's clients use."""
 
     _faults: FaultLog
     _service: bool
@@ -57,30 +58,34 @@ class Target(Protocol):
 
 
 class CheckingClients:
-    """The clients of a block `async with cluster.workload() as load`."""
+    """These clients read and write keys in the background and record the answers, so that they can be checked afterwards. A
+    test gets them from `async with cluster.workload() as load`."""
 
     def __init__(self, cluster: Target, clients: dict[str, Client]) -> None:
         self.succeeded = 0
-        """How many gets and puts have succeeded so far. Those before and after the block do not count."""
+        """This counts the gets and puts that have succeeded so far. The preparation before the block and the checks after
+        it do not count."""
         self.history = History()
-        """All gets and puts. Their times are in seconds since the workload began."""
+        """This records all gets and puts with their results. Their times are in seconds since the workload began."""
         self._cluster, self._clients = cluster, clients
         self._began, self._began_wall_s = trio.current_time(), time.time()
         self._keys: list[bytes] = []
         self._values = count(1)
         self._newest: tuple[Routing, Op] | None = None
-        """The newest configuration that was read, and the first read that returned it."""
+        """This holds the newest configuration that any controller has returned, and the first read that returned it."""
         self._went_back: tuple[Op, ...] = ()
-        """The first two reads that show the configuration going back."""
+        """If a read has returned an older configuration than an earlier read, this holds the first such pair of reads."""
         self._waits_for: set[int | None] = set()
-        """The shards of the unfinished steps of `_on_all_keys`. None stands for the configuration."""
+        """These are the shards that have not yet answered the operations at the workload's beginning or end. None stands
+        for the read of the configuration."""
         self._stopping, self._stopped = trio.Event(), trio.Event()
 
     def _now(self) -> float:
         return trio.current_time() - self._began
 
     async def _operate(self, client: str, op: str, key: bytes) -> bool:
-        """Do a get or a put, and record it. Returns whether it was answered."""
+        """Let the named client do one "get" or "put" on `key`, and record it in the history. Return whether it got a
+        definite answer."""
         kv, value = self._clients[client], b"%d" % next(self._values) if op == "put" else None
         number = self.history.begin(client, op, key, self._now(), value=value)
         result, version = "ok", None
@@ -99,7 +104,8 @@ class CheckingClients:
         return result in ("ok", "no key")
 
     async def _read_configuration(self) -> bool:
-        """Ask all controllers. Returns whether one has answered."""
+        """Ask every controller for the configuration, and note if one returns an older configuration than was read before.
+        Return whether any controller has answered."""
         rpc, answers = self._clients["reader"]._router.rpc, []
 
         async def ask(name: str, address: str) -> None:
@@ -121,7 +127,8 @@ class CheckingClients:
         return bool(answers)
 
     async def _work(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run all clients until they are told to stop. Each finishes its operation, and does at least one."""
+        """Let all clients get and put their keys until `_finish` stops them. Each client does at least one operation on
+        each key, and finishes the one that it has begun."""
         mean_pause_s = len(CLIENTS) * len(self._keys) / OPERATIONS_PER_S
 
         async def use(client: str, key: bytes) -> None:
@@ -153,15 +160,19 @@ class CheckingClients:
         self._waits_for.remove(shard)
 
     async def _on_all_keys(self, *steps: tuple[str, str]) -> None:
-        """Let these clients do these operations on each key, one after another. The configuration is read twice, so
-        that each controller's answer is compared with the newest one."""
+        """Do the `steps` in order on every key, and repeat each step until it is answered. A step is a client's name and
+        "get" or "put".
+
+        Meanwhile the configuration is read twice, so that each controller's answer is compared with the newest one.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._until_answered, None, self._read_configuration, self._read_configuration)
             for shard, key in enumerate(self._keys):
                 nursery.start_soon(self._until_answered, shard, *(partial(self._operate, *step, key) for step in steps))
 
     async def _prepare(self, prefix: bytes) -> None:
-        """Choose the keys and write them, so that even the first fault has acknowledged writes to lose."""
+        """Choose one key with this prefix in each shard and write it, so that even the first fault has acknowledged writes
+        to lose."""
         await self._until_answered(None, self._read_configuration)
         assert self._newest is not None
         shards, numbers = len(self._newest[0].current.shards), count()
@@ -173,14 +184,19 @@ class CheckingClients:
         await self._on_all_keys(("client-1", "put"), ("client-2", "get"), ("reader", "get"))
 
     async def _finish(self) -> None:
-        """Stop the clients. Then read each key for lost writes, and write and read it again for stale reads."""
+        """Stop the clients and do the final operations. Each key is read, which reveals a lost write. It is then written
+        and read again, which reveals a stale read."""
         self._stopping.set()
         self._waits_for = {None, *range(len(self._keys))}  # if the time runs out now, none of them was checked
         await self._stopped.wait()
         await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
 
     def _check_interrupted(self, error: BaseException) -> None:
-        """Check the answers so far, although `error` has ended the block. The test may catch it, or be cancelling a task."""
+        """Check the answers so far, when `error` has ended the workload's block early. Raise `AssertionError` if they are
+        wrong, and otherwise add a remark to the test's summary.
+
+        The check is needed because the test may still pass: it may catch the error, or be cancelling a task.
+        """
         __tracebackhide__ = True
         is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
         if wrong := self._violations() + [f"{NOTHING} before it was cancelled"] * (is_cancelled and not self.succeeded):
@@ -191,13 +207,15 @@ class CheckingClients:
         )
 
     def _unanswered(self, limit_s: float) -> str:
-        """What the first or the last operations still wait for, in words. Empty if they are finished."""
+        """Return a sentence that names the shards or controllers that did not answer the workload's first or last
+        operations within `limit_s`. Return "" if all have answered."""
         shards = [shard for shard in self._waits_for if shard is not None]
         parts = ["the controllers"] * (None in self._waits_for) + ([named("shard", shards)] if shards else [])
         return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
     def _violations(self) -> list[str]:
-        """What is wrong with the answers. The offending operations also go into the story of the test."""
+        """Check the recorded answers, and return a description of each violation: a history that is not linearizable, or a
+        configuration that went back. The offending operations are also added to the test's timeline."""
         found, offending = [], [*self._went_back]
         if (verdict := judge(self.history)).failed:
             worst = verdict.failed[0]
@@ -222,7 +240,12 @@ def _last_seen(op: Op) -> float:
 
 
 def _contradicts(later: Routing, earlier: Routing) -> bool:
-    """Controllers from before a rebuild are known to answer with old configurations, and clients ignore them."""
+    """Return whether the configuration that was read `later` is older than the one read `earlier`, or differs from it under
+    the same number.
+
+    Answers from different epochs are not compared. Controllers from before a rebuild are known to answer with old
+    configurations, and clients ignore them.
+    """
     if later._epoch != earlier._epoch:
         return False
     return later.age < earlier.age or (later.age == earlier.age and later.current.shards != earlier.current.shards)
@@ -230,7 +253,9 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 
 @asynccontextmanager
 async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[CheckingClients]:
-    """See `Cluster.workload`."""
+    """Run the checking clients for as long as the block lasts, and raise `AssertionError` at its end if their answers were
+    wrong. This implements `Cluster.workload`. The cluster has `limit_s` seconds to answer at the beginning, and again at
+    the end."""
     __tracebackhide__ = True
     if type(limit_s) not in (int, float) or not limit_s > 0:
         raise WrongCall(f"limit_s={limit_s!r}: it must be a number of seconds above 0")

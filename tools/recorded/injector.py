@@ -1,4 +1,5 @@
-"""Injects one fault into one run of a fork: SIGINT or a full disk, at a chosen file call in the folder."""
+"""This module injects one fault, SIGINT or a full disk, into one run of the program under test. The program runs in a
+forked process, and the fault happens at a chosen system call on a file in the tested folder."""
 
 from __future__ import annotations
 
@@ -46,13 +47,18 @@ _ON_PATHS = {
     "symlink": ("link", None, 1),
     "symlinkat": ("link", 1, 2),
 }
-"""For each call: its name in reports, and the positions of the directory and the path among its arguments."""
+"""This describes each system call that takes a path: its name in reports, and the positions of the directory descriptor (or
+None) and of the path among its arguments."""
 _AT_FDCWD = -100
 _ARMED, _STRUCK = 0, 1
 
 
 class FileCall(NamedTuple):
-    """A call in the folder. `position` is the length that the trace had while the call waited."""
+    """This describes one system call that the program under test has made on a file in the tested folder.
+
+    `needs_space` is true if a full disk can make the call fail. `position` is the length that the recorded trace of system
+    calls had at that moment; it locates the call in the trace.
+    """
 
     verb: str
     path: str
@@ -67,17 +73,19 @@ class FileCall(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """What happens at the call with this `number` among the calls that the kind can strike."""
+    """This describes one fault to inject. `kind` is "interrupt" or "disk-full". `number` selects the file call at which it
+    happens, counted from 0 among the calls that this kind of fault can affect."""
 
     kind: str
     number: int
     is_short: bool = False
-    """Only the first half of the write is stored."""
+    """If this is true, the chosen write stores only the first half of its bytes."""
     fails: str = ""
-    """How calls fail: "once", "from then on", or empty. After a short write, "once" means the next write to that file."""
+    """This says which calls fail with ENOSPC: one ("once"), all later ones too ("from then on"), or none (""). After a
+    short write, "once" means the next write to the same file."""
 
     def describe(self, call: FileCall) -> str:
-        """Say what happened, for the report."""
+        """Return a line for the report that says what this fault did to `call`."""
         if self.kind == "interrupt":
             return f"interrupt: SIGINT arrives during {call}"
         if not self.is_short:
@@ -87,12 +95,17 @@ class Fault(NamedTuple):
 
 
 def calls_for(kind: str, calls: list[FileCall]) -> list[FileCall]:
-    """Select the calls that this kind of fault can strike."""
+    """Return the calls that this kind of fault can affect: all for "interrupt", and those that need disk space for
+    "disk-full"."""
     return [call for call in calls if kind == "interrupt" or call.needs_space]
 
 
 class Injector:
-    """The two sides of one run, in the test and in its fork. Without a fault, it only lists the calls."""
+    """An injector intercepts the file calls of one run of the program under test, and injects `fault` at one of them.
+
+    The same object is used on both sides of a fork. The forked process calls `connect` and `run`, and the test's process
+    calls `serve` for each intercepted call. Without a fault, the injector only lists the calls in `folder`.
+    """
 
     def __init__(self, folder: Path, fault: Fault | None = None) -> None:
         self.fault, self._folder = fault, str(folder)
@@ -102,7 +115,8 @@ class Injector:
         self._count, self._listener, self._fails_next = 0, -1, ""
 
     def open(self, stack: ExitStack) -> None:
-        """Make what both sides share, before the fork."""
+        """Create the shared memory and the socket pair that connect the test with its forked process. Call this before the
+        fork; `stack` closes them."""
         self._flags = stack.enter_context(mmap.mmap(-1, 2))
         self._ours, self._theirs = map(stack.enter_context, socket.socketpair())
         self._stack = stack
@@ -110,7 +124,8 @@ class Injector:
     # --- in the fork -----------------------------------------------------------------------------------------------------
 
     def connect(self) -> None:
-        """Hand all file calls to the test. This comes before `setup`, so that its threads and children are included."""
+        """In the forked process, make every later file call wait for the test's decision, and let SIGINT act as in a normal
+        program. This is called before the test's `setup` function, so that its threads and child processes are included."""
         socket.send_fds(self._theirs, [b"!"], [listener := install_filter()])
         os.close(listener)
         handler = signal.getsignal(signal.SIGINT)
@@ -120,7 +135,11 @@ class Injector:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
     def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
-        """Call the function with the fault armed. Returns what it raised because of the fault, and what was not tried."""
+        """In the forked process, call `function` with the fault enabled. `runner` is the program's asyncio runner, if it
+        has one.
+
+        Return the text of the exception that the fault made it raise ("" if none), and a list of what could not be tested.
+        """
         pid, raised, gaps = os.getpid(), "", list[str]()
         try:
             try:
@@ -143,11 +162,12 @@ class Injector:
     # --- in the test -----------------------------------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """The descriptor that is readable when `serve` has work."""
+        """Return the file descriptor that becomes readable when `serve` has a call to answer."""
         return self._ours.fileno() if self._listener < 0 else self._listener
 
     def serve(self, pid: int, position: int) -> None:
-        """Answer one call. `pid` leads the program's process group, and `position` is the length of the trace."""
+        """In the test's process, answer one intercepted file call: let it proceed, or inject the fault. `pid` is the leader
+        of the program's process group, and `position` is the present length of the recorded trace."""
         if self._listener < 0:
             (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]
             self._stack.callback(os.close, self._listener)
@@ -177,7 +197,8 @@ class Injector:
         return FileCall(verb, os.path.relpath(path, self._folder), needs_space, size_bytes, request.thread, position)
 
     def _decide(self, request: Request, call: FileCall, pid: int) -> int | None:
-        """Return the call's result, or None to let the kernel make it."""
+        """Record a file call, and inject the fault if it is due. Return the result that the program shall see (a byte count
+        or a negative errno), or None to let the kernel carry out the call."""
         self.calls.append(call)
         if not (fault := self.fault) or not calls_for(fault.kind, [call]):
             return None
@@ -205,7 +226,8 @@ class Injector:
 
 
 def _path(request: Request) -> str:
-    """Find the real path that a call is about. Only `open` and `truncate` follow a link at its end."""
+    """Return the real, absolute path that an intercepted system call refers to. Only `open` and `truncate` follow a
+    symbolic link at the end of the path."""
     verb, directory, at = _ON_PATHS[request.name]
     base, own = _AT_FDCWD if directory is None else ctypes.c_int(request.arguments[directory]).value, request.thread
     text = os.fsdecode(request.memory(request.arguments[at], 4096).partition(b"\0")[0])
@@ -224,7 +246,8 @@ def _open_flags(request: Request) -> int:
 
 
 def _buffers(request: Request) -> list[tuple[int, int]]:
-    """List the addresses and sizes of what a write stores."""
+    """Return the address and size of each buffer that an intercepted write wants to store, in the memory of the calling
+    process."""
     _, address, count, *_ = request.arguments
     if "v" not in request.name:
         return [(address, count)]
@@ -244,7 +267,7 @@ def _write_a_part(request: Request, size_bytes: int) -> int:
 
 
 def _interrupt(request: Request, pid: int) -> None:
-    """Send SIGINT to the whole process group, as a terminal does."""
+    """Send SIGINT to the whole process group `pid`, as Ctrl-C in a terminal does, while the system call `request` waits."""
     with suppress(OSError, IndexError):
         os.killpg(pid, signal.SIGINT)
         # The signal wakes the caller. If the answer comes before it sleeps again, some kernels abort the call with EINTR.
@@ -255,7 +278,8 @@ def _interrupt(request: Request, pid: int) -> None:
 
 
 def _end_as_python_does(runner: asyncio.Runner | None) -> list[str]:
-    """Close the event loop, shut executors down and join non-daemon threads. Returns what was not tried."""
+    """Do what Python does when a program exits: close the event loop, shut executors down and join non-daemon threads.
+    Return a list of what could not be tested in this way."""
     if runner:
         runner.close()
     internals: Any = threading

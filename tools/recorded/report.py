@@ -1,4 +1,5 @@
-"""The summary of a call of `check_crashes` with a folder, and the report of its failures."""
+"""This module runs the sweeps of one call of `check_crashes` with a folder, and writes their summary and the report of
+failures."""
 
 from __future__ import annotations
 
@@ -17,11 +18,13 @@ KINDS: dict[str, tuple[type[Sweep], str]] = {
     "interrupt": (FaultSweep, "an interrupt (Ctrl-C)"),
     "disk-full": (FaultSweep, "a full disk"),
 }
-"""For each kind of fault: what tries it, and its name in a sentence."""
+"""This gives, for each kind of fault, the class that searches for failures with it, and the words by which a report names
+it."""
 
 
 def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
-    """Try each kind of fault. Returns the summary, or raises `AssertionError` with the report."""
+    """Test the program of `trial` with each of these kinds of fault. Return a summary of what was tried if the user's check
+    always passes. Otherwise raise `AssertionError` with a report of the failures."""
     __tracebackhide__ = True
     action = trial.record_action(lists_calls=any(KINDS[kind][0] is FaultSweep for kind in kinds))
     sweeps = {kind: KINDS[kind][0](trial, kind) for kind in kinds}

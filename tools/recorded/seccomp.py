@@ -1,4 +1,5 @@
-"""Lets the test answer the file calls of a fork, through seccomp's user notification (`man 2 seccomp_unotify`).
+"""This module lets a test intercept and answer the file calls of a forked process, through seccomp's user notification
+(`man 2 seccomp_unotify`).
 
 strace can inject errors too, but it counts the calls of each thread apart, cannot select a folder, and cannot cut a write
 short. A seccomp filter needs no privileges, and all threads and children inherit it.
@@ -69,7 +70,8 @@ _MACHINES = {
     "aarch64": (0xC00000B7, 277, _GENERIC),
     "riscv64": (0xC00000F3, 277, _GENERIC),
 }
-"""For each processor: its `AUDIT_ARCH`, the number of the call `seccomp`, and the numbers of the file calls."""
+"""This gives, for each processor, its `AUDIT_ARCH` value, the number of the system call `seccomp`, and the numbers of the
+system calls on files."""
 _ARCH, _SECCOMP, _NUMBERS = _MACHINES.get(os.uname().machine, (0, 0, {}))
 _NAMES = {number: name for name, number in _NUMBERS.items()}
 _PIDFD_OPEN, _PIDFD_GETFD, _PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER = 434, 438, 38, 1
@@ -87,7 +89,8 @@ def _syscall(*numbers: int) -> int:
 
 
 def install_filter() -> int:
-    """Make each later file call of this process wait for an answer. Returns the descriptor for `receive`."""
+    """Install a seccomp filter that makes each later file call of this process wait for an answer. Return the descriptor
+    from which another process takes these calls with `receive`."""
     needs = 'the kinds "interrupt" and "disk-full" need'
     if not _ARCH or struct.calcsize("P") != 8:
         raise refusal(f"{needs} a 64-bit Python on one of {', '.join(_MACHINES)}")
@@ -106,7 +109,7 @@ def install_filter() -> int:
 
 
 class Request(NamedTuple):
-    """A system call that waits for its answer."""
+    """This is an intercepted system call of another process. The calling thread is blocked until `answer` is called."""
 
     listener: int
     id: int
@@ -115,23 +118,26 @@ class Request(NamedTuple):
     arguments: list[int]
 
     def answer(self, result: int | None = None) -> None:
-        """Let the kernel make the call, or end it with `result`. A negative result is an errno."""
+        """Let the blocked system call continue. Without `result`, the kernel carries it out. Otherwise the call is skipped
+        and returns `result`; a negative result is an errno."""
         fields = (0, 0, _CONTINUE) if result is None else (max(result, 0), min(result, 0), 0)
         with suppress(FileNotFoundError):  # the thread was killed
             fcntl.ioctl(self.listener, _SEND, _RESPONSE.pack(self.id, *fields))
 
     def memory(self, address: int, size_bytes: int) -> bytes:
-        """Read the caller's memory, up to the first page that is not mapped."""
+        """Read `size_bytes` at `address` from the memory of the calling process. The result is shorter if it reaches a page
+        that is not mapped."""
         with open(f"/proc/{self.thread}/mem", "rb", 0) as file:
             return os.pread(file.fileno(), size_bytes, address)
 
     def status(self, field: str) -> str:
-        """The first word of a field of the caller's /proc/PID/status."""
+        """Return the first word of a field, such as "State", in the calling thread's /proc/PID/status."""
         with open(f"/proc/{self.thread}/status", "rb", 0) as file:
             return file.read(4096).partition(f"\n{field}:".encode())[2].split()[0].decode()
 
     def duplicate(self) -> int:
-        """Return a copy of the descriptor in the first argument. It shares the file position with the caller's."""
+        """Return a copy, in this process, of the file descriptor that is the system call's first argument. The copy shares
+        its file position with the original."""
         process = _syscall(_PIDFD_OPEN, int(self.status("Tgid")), 0)  # some builds of Python lack os.pidfd_open
         try:
             return _syscall(_PIDFD_GETFD, process, self.arguments[0], 0)
@@ -140,7 +146,8 @@ class Request(NamedTuple):
 
 
 def receive(listener: int) -> Request | None:
-    """Take the next call. Returns None if a signal has withdrawn it."""
+    """Take the next intercepted system call from the seccomp descriptor `listener`. Return None if a signal has withdrawn
+    the call."""
     try:
         fields = _NOTIFICATION.unpack(fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size)))
     except (FileNotFoundError, InterruptedError):

@@ -1,4 +1,8 @@
-"""The searches for a failure, one for each kind of fault. Each may try `runs` states, and as many again in recoveries."""
+"""This module has the sweeps of `check_crashes`. A sweep tries one kind of fault at many points of the user's action, and
+runs the user's check on the files that each fault leaves.
+
+Each sweep may try `runs` states of the files, and as many again for faults during the program's recovery.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ DIFFERS = "some calls, because the file calls differ from run to run"
 
 
 class Found(NamedTuple):
-    """A state in which the check fails. Of those with one cause, the report shows the one of the smallest `size`."""
+    """This describes one state of the files in which the user's check fails: the failure, the file calls that led to it,
+    and the files (`tree`). Among failures with the same cause, the report shows the one with the smallest `size`."""
 
     size: tuple[int, int]
     failure: Failure
@@ -37,7 +42,8 @@ class Found(NamedTuple):
 
 
 class Sweep(ABC):
-    """What one kind of fault has tried and found."""
+    """A sweep tries one kind of fault at many points of the user's program, and collects the failures of the user's check.
+    Subclasses say how the faults are produced."""
 
     unit = "disk state"
 
@@ -48,14 +54,17 @@ class Sweep(ABC):
         self._count, self._gaps, self._is_sample, self._has_threads = 0, set[str](), False, False
         self._seen, self._recoveries = set[bytes](), ""
         self._passed: list[Callable[[], tuple[State, list[str]]]] = []
-        """The states in which a recovery can be crashed, each with the calls that led to it."""
+        """These are the states that have passed the check, from which a recovery can be run with a second fault. Each
+        function builds one state, and returns it with the file calls that led to it."""
 
     @abstractmethod
     def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
-        """Try at most `runs` faults of this run. If it is a recovery, `earlier` has the calls before it."""
+        """Try at most `runs` faults in the recorded `run`, and note the failures. If the run is a recovery, `earlier` has
+        the report's lines for the file calls before it."""
 
     def run(self, action: Run) -> None:
-        """Try faults in the action, and then in a sample of the recoveries."""
+        """Try faults in the recorded run of the user's action. If all pass and the test has a recovery function, also try
+        faults in a sample of the recoveries."""
         __tracebackhide__ = True
         trial = self.trial
         self._gaps |= action.gaps
@@ -83,16 +92,17 @@ class Sweep(ABC):
         self._smallest[cause] = min(self._smallest.get(cause, found), found, key=lambda one: one.size)
 
     def causes(self) -> list[Found]:
-        """The smallest failure of each cause."""
+        """Return the simplest failure for each distinct cause, with the simplest of all first."""
         return sorted(self._smallest.values(), key=lambda found: found.size)
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing was left out."""
+        """Return whether the sweep has tried every possible fault, and not only a sample or a part."""
         return not self._is_sample and not self._gaps
 
     def summary(self, remarks: list[str]) -> str:
-        """Say in one line what was tried."""
+        """Return one line that says how many states were tried, how many failed, and what was left out. It includes the
+        `remarks`."""
         tried = f"{'all ' * self.is_whole}{'a sample of ' * self._is_sample}{self._count} {self.unit}"
         tried += "s" * (self._count != 1) + " of one order of the threads and processes" * self._has_threads
         parts = [tried + self._recoveries]
@@ -104,7 +114,8 @@ class Sweep(ABC):
 
 
 class PowerCutSweep(Sweep):
-    """Builds the states that a power cut can leave from one recording."""
+    """This sweep tests power cuts. From one recording of the program, it builds the states in which a power cut can leave
+    the files."""
 
     replay: type[Replay] = Replay
 
@@ -113,7 +124,11 @@ class PowerCutSweep(Sweep):
         return State(replay.tree(loss), replay.owed, run.values), replay.explain(loss)[1]
 
     def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
-        """In each round, each point gets a share of the runs for its next states. The end gets a larger one."""
+        """Check at most `runs` of the disk states that a power cut can leave during `run`.
+
+        The search goes in rounds. In each round, every point at which the power can be cut gets a share of the remaining
+        runs for its next states. The point after the last file call gets a larger share.
+        """
         __tracebackhide__ = True
         waiting, most, end = dict.fromkeys(points(run.watcher), 0), 2, len(run.watcher.steps)
         if not earlier:  # the trial has checked the state in which the action returned and nothing is lost
@@ -147,13 +162,15 @@ class PowerCutSweep(Sweep):
 
 
 class KillSweep(PowerCutSweep):
-    """The same search, among the states in which no finished call is lost."""
+    """This sweep tests kills. It searches as `PowerCutSweep` does, but only among states in which every finished file call
+    has kept its effect."""
 
     replay = KillReplay
 
 
 class FaultSweep(Sweep):
-    """Runs the program again for each fault, so that its handlers run."""
+    """This sweep tests interrupts and full disks. It runs the program again for each fault, so that the program's own error
+    handlers run."""
 
     unit = "run"
 
@@ -193,7 +210,8 @@ class FaultSweep(Sweep):
             raise refusal(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
 
     def _faults(self, run: Run, calls: list[FileCall]) -> list[Fault]:
-        """List all faults. Source lines and ways to fail take turns, so that a sample has some of each."""
+        """Return every fault that can be injected into these `calls`, in the order in which to try them. The order
+        alternates between source lines and between ways to fail, so that a short sample has some of each."""
         ways = [(False, "")] if self.kind == "interrupt" else [(False, "once"), (False, "from then on")]
         short = [(True, "from then on"), (True, ""), (True, "once")] * (self.kind == "disk-full")
         order = random.Random(0).sample(range(len(calls)), len(calls))
@@ -214,8 +232,12 @@ class FaultSweep(Sweep):
         return struck, state, struck.hang or self.trial.check_state(state)
 
     def _with_lines(self, run: Run, fault: Fault, found: Found, earlier: list[str], line: str) -> Found:
-        """Repeat the first failure of a cause, to name its source lines. The hook for that does not run in a search of
-        interrupts, because it would raise KeyboardInterrupt at places where Python itself never does."""
+        """Return the failure with source lines in its list of file calls. For the first interrupt that fails with a new
+        cause, this repeats the run; any other failure is returned unchanged.
+
+        The hook that finds source lines is off during a search of interrupts, because it would raise KeyboardInterrupt at
+        places where Python itself never does.
+        """
         __tracebackhide__ = True
         if self.kind != "interrupt" or found.failure.cause in (HANGS, *self.failures):
             return found
@@ -234,7 +256,8 @@ def _line(run: Run, call: FileCall) -> str:
 
 
 def _explain(run: Run, line: str) -> list[str]:
-    """List the calls of a run with its fault among them. `line` is the fault's source line in the first recording."""
+    """Return the report's lines for a run with an injected fault: its file calls, with the fault marked among them. `line`
+    is the fault's source line in the first recording, and is shown if this run does not know it."""
     assert run.injector and run.injector.fault and run.injector.struck
     call, steps, positions = run.injector.struck, run.watcher.steps, run.watcher.positions
     cut = next((at for at, step in enumerate(steps) if positions.get(step.call, 0) >= call.position), len(steps))
@@ -247,7 +270,8 @@ def _explain(run: Run, line: str) -> list[str]:
 
 
 def _key(tree: Tree, owed: Owed) -> bytes:
-    """Equal for states that a check cannot tell apart."""
+    """Return a hash of the files (`tree`) and of what the program had acknowledged (`owed`). States that the user's check
+    cannot tell apart have the same hash, so that only one of them is checked."""
     digest, first = blake2b(repr(owed).encode(), digest_size=16), dict[int, str]()
     for name, (content, inode, mode, _) in tree.items():
         data = content if isinstance(content, bytes) else b""

@@ -1,4 +1,5 @@
-"""The last phases of some worlds: a peer comes back at an awkward moment, and the group then depends on a bare majority.
+"""This module has scripted fault scenarios (*drills*) with which some simulations end. In each, a peer comes back at an
+awkward moment, and the group then depends on a bare majority.
 
 Each drill has a group of its own. It raises `ProgressBroken` if a running majority does not serve.
 """
@@ -18,13 +19,17 @@ from shardkv.tools.swarm.shape import Shape
 
 FIRST_GID = 197
 LATE_FLUSH = NodeLimits(flush_idle_s=60.0)
-"""With these limits the last entries are not in state/ yet, so damage to them is a real loss."""
+"""These limits delay the writing of state/. The last entries are then only in the log, so damage to them is a real loss."""
 STEP_DOWN_S = 2.0
-"""After this silence, a leader takes a peer for gone, and gives up if it has no majority."""
+"""After this many seconds of silence, a leader considers a peer gone, and steps down if it has no majority left."""
 
 
 async def _failed_replacement(stage: Stage) -> None:
-    """Only a leader that is cut off appends a replacement. The old disk returns and leads, and then needs that peer."""
+    """Check that a group still serves after the replacement of a peer's disk has failed halfway.
+
+    A leader that is cut off appends the replacement, so no other peer gets that entry. The peer returns with its old disk
+    and becomes the leader. Other peers then crash, so that it needs the former leader for a majority.
+    """
     group = stage.group
     old_leader, (returning, *others) = await stage.roles()
     group.crash(returning)
@@ -46,8 +51,12 @@ async def _failed_replacement(stage: Stage) -> None:
 
 
 async def _crash_while_healing(stage: Stage) -> None:
-    """Voters elect a leader and crash before they store its first entry. A peer that has just healed must complete the
-    majority, without the help of a further write."""
+    """Check that a peer that has just recovered from a damaged log counts for a majority, without the help of a further
+    write.
+
+    The intact voters elect a leader, and some crash before they store its first entry. The recovered peer must then
+    complete the majority that answers a get.
+    """
     group = stage.group
     _, (damaged, *others) = await stage.roles()
     await trio.sleep(stage.rng.uniform(0.0, 0.3))
@@ -77,15 +86,16 @@ DRILLS: dict[str, Drill] = {
     "the old disk returns after a failed replacement": _failed_replacement,
 }
 SHARE = 0.5
-"""The probability of each drill, in a world in which it is possible."""
+"""A simulation includes each drill that is possible in it with this probability."""
 
 
 def comebacks_of(shape: Shape) -> list[str]:
-    """Return the drills of a world. Only real peers check incarnations, so a replacement needs a world with TCP."""
+    """Return the names of the drills that the simulation with this shape plays; its seed decides. The drill with a replaced
+    disk needs a simulation with TCP, because only real peers check which disk a message comes from."""
     possible = [what for what, drill in DRILLS.items() if shape.tcp or drill is not _failed_replacement]
     return [what for what in possible if sub_rng(shape.seed, "trait", what).random() < SHARE]
 
 
 async def play_comeback(world: SimWorld, what: str) -> None:
-    """Play one drill, in a world whose network is reliable."""
+    """Play the drill named `what` on a new group in this simulated world. The world's network must be reliable."""
     await play_on_a_stage(world, FIRST_GID + list(DRILLS).index(what), what, DRILLS[what], LATE_FLUSH)

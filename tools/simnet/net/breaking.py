@@ -1,4 +1,4 @@
-"""The faults of single TCP connections. Directed tests, random faults and sweeps all break connections with this module."""
+"""This module breaks single simulated TCP connections. Faults that a test orders, random faults and sweeps all use it."""
 
 from __future__ import annotations
 
@@ -12,21 +12,27 @@ EFFECTS = {
     "clogged-links": "goes silent, with full send buffers",
     "unreachable": "fails with EHOSTUNREACH",
 }
-"""The kinds of fault, each with what a report says about the connection."""
+"""This lists the ways in which a connection can break, each with the words by which a report describes it."""
 
 
 def can_break(end: End, kind: str) -> bool:
-    """Whether this side has a connection that leaves its host. An attempt to connect can fail, but not go silent."""
+    """Return whether this kind of fault can hit the connection of which `end` is one side. The connection must be open and
+    lead to another host. An unfinished attempt to connect can fail, but cannot go silent."""
     return not end.over and end.far_host is not end.host and (end.peer is not None or kind in ("reset", "unreachable"))
 
 
 def can_break_at_a_packet(end: End, kind: str) -> bool:
-    """The same for the sender of a packet. Its buffer is not full yet when its program learns that it is connected."""
+    """Return whether this kind of fault can hit the connection at the moment when `end` sends a packet.
+
+    The conditions of `can_break` apply. In addition, "clogged-links" needs a side that has sent data, because the send
+    buffer cannot be full yet when a program learns that it is connected.
+    """
     return can_break(end, kind) and (end.has_sent or kind != "clogged-links")
 
 
 def break_connection(end: End, kind: str) -> None:
-    """Apply one of `EFFECTS` to both sides of a connection, or to an attempt to connect."""
+    """Break both sides of the connection of `end`, or its attempt to connect, in the way that `kind` names (a key of
+    `EFFECTS`)."""
     for side in filter(None, (end, end.peer)):
         if kind == "unreachable":
             side.fail(errno.EHOSTUNREACH)
@@ -37,5 +43,5 @@ def break_connection(end: End, kind: str) -> None:
 
 
 def describe(end: End, kind: str) -> str:
-    """What the report of a failure says about this fault."""
+    """Return the sentence by which the report of a failed test says that this connection was broken in this way."""
     return f"the connection between {end.label} and {end.far_host.name}:{end.remote[1]} {EFFECTS[kind]}"

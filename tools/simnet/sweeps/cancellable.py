@@ -1,4 +1,5 @@
-"""The calls that a test marks with `World.cancellable`, so that a sweep can cancel them at each step of their host."""
+"""This module implements `World.cancellable`, with which a test marks a call. A sweep then runs the test many times, and
+cancels the call after another step of its host each time."""
 
 from __future__ import annotations
 
@@ -13,11 +14,12 @@ from shardkv.tools.simnet.sweeps.play import Play
 
 
 class Cancellable:
-    """A block that a sweep may cancel. As with `trio.move_on_after`, the test then goes on after the block."""
+    """This context manager marks a block that a sweep may cancel, to test how the code in it copes with cancellation. As
+    with `trio.move_on_after`, the test then goes on after the block."""
 
     def __init__(self, play: Play | None) -> None:
         self.cancelled = False
-        """Whether the sweep has cancelled this call. The call may have ended normally all the same."""
+        """This is true if the sweep has cancelled the block. The call in the block may have ended normally all the same."""
         self._play = play if play is not None and "cancel" in play.kinds else None
         self._scope: trio.CancelScope | None = None
         self._outer_nurseries = 0
@@ -38,7 +40,8 @@ class Cancellable:
         return self
 
     def _offer(self, where: str = "") -> None:
-        """A step has ended, so the deadline of this call could pass now."""
+        """Give the sweep a chance to cancel the block now, and cancel it if the sweep chooses this moment. This is called
+        after each step of the host, when a real deadline could pass. `where` describes the moment for the report."""
         assert self._play is not None
         if self._play.struck:
             return
