@@ -202,9 +202,11 @@ def draw() -> str:
     heads = ["state", "num", *(event.name.lower() for event in Event)]
     lines = [heads]
     for state in State:
-        for how in Relation:
-            if (state, Event.FREEZE, how) in TABLE:
-                lines.append([state.name.lower(), how.value, *(TABLE[state, event, how].value for event in Event)])
+        for comparison in Relation:
+            if (state, Event.FREEZE, comparison) in TABLE:
+                lines.append(
+                    [state.name.lower(), comparison.value, *(TABLE[state, event, comparison].value for event in Event)]
+                )
     widths = [max(len(line[column]) for line in lines) for column in range(len(heads))]
     return "\n".join(
         "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in lines

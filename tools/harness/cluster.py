@@ -123,9 +123,9 @@ class Cluster(ABC):
                 return claimant
         self._need_group(gid)
         with _limit(limit_s):
-            while (found := followed_leader(await self._progress(self._running(gid)), self._reaches)) is None:
+            while (leader := followed_leader(await self._progress(self._running(gid)), self._reaches)) is None:
                 await trio.sleep(STATUS_S)
-            return found
+            return leader
         raise ClusterError(f"group {gid} has no leader after {limit_s:g} s")
 
     async def settle(self, *gids: int, limit_s: float = 30.0) -> None:
@@ -143,18 +143,20 @@ class Cluster(ABC):
             if not gids and self._service:
                 control = self.controller_client()
                 while True:
-                    leaders = await self._stored(self._gids(), late, leaders_only=True)
+                    leaders = await self._wait_until_stored(self._gids(), late, leaders_only=True)
                     late[:] = ["a change of the configuration has not ended"]
                     is_cut = not all(self._reaches(leaders[0], other) for other in leaders.values())
                     if is_cut or (await control.routing(deadline_s=None)).next is None:
                         break
-            await self._stored(gids or self._gids(), late)
+            await self._wait_until_stored(gids or self._gids(), late)
             return
         if slowest_s := max((late_s for _, _, late_s in self._cuts.delays if late_s != inf), default=0):
             late.append(f"links are still slow by up to {slowest_s:g} s, which can be too slow for a new connection")
         raise ClusterError(f"the cluster has not settled after {limit_s:g} s: {'; '.join(late)}")
 
-    async def _stored(self, gids: Sequence[int], late: list[str], *, leaders_only: bool = False) -> dict[int, str]:
+    async def _wait_until_stored(
+        self, gids: Sequence[int], late: list[str], *, leaders_only: bool = False
+    ) -> dict[int, str]:
         """Wait until the running peers of these groups have stored all that their leader's log holds now. Return the name
         of each group's leader. Peers that cannot reach the leader are ignored.
 
@@ -165,21 +167,21 @@ class Cluster(ABC):
         while True:
             await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
             running = {gid: self._running(gid) for gid in sorted(gids)}
-            found = await self._progress([name for names in running.values() for name in names])
+            progress = await self._progress([name for names in running.values() for name in names])
             leaders, steps = {}, 0
             late.clear()
             for gid, names in running.items():
-                leader = followed_leader({name: found[name] for name in names if name in found}, self._reaches)
+                leader = followed_leader({name: progress[name] for name in names if name in progress}, self._reaches)
                 if leader is None:
                     late.append(f"group {gid} has no leader")
                     continue
                 leaders[gid] = leader
                 if gid == 0 and self._service:  # after a change the controllers clean up, which renews all goals
-                    steps = found[leader].last
-                goal = goals.setdefault((gid, found[leader].term, steps), found[leader].last)
+                    steps = progress[leader].last
+                goal = goals.setdefault((gid, progress[leader].term, steps), progress[leader].last)
                 for name in () if leaders_only else filter(partial(self._reaches, leader), names):
-                    if (its := found.get(name)) is None or its.recovering or its.snapshot < goal:
-                        late.append(f"{name} has not stored entry {goal} ({its or 'it does not answer'})")
+                    if (reported := progress.get(name)) is None or reported.recovering or reported.snapshot < goal:
+                        late.append(f"{name} has not stored entry {goal} ({reported or 'it does not answer'})")
             if not late:
                 return leaders
             if not leaders_only and len(leaders) == len(running):
@@ -317,18 +319,20 @@ class Cluster(ABC):
         one name or several. Messages in the other direction still arrive, until their connection times out after a few
         seconds, as behind a firewall."""
         __tracebackhide__ = True
-        ones, others = self._sides("a one-way cut needs two sides", (sources, targets))
-        with self._fault(f"cut_one_way {', '.join(ones)} -> {', '.join(others)}", ones[0], named=False):
-            self._delay([(one, other, inf) for one in ones for other in others])
+        senders, receivers = self._sides("a one-way cut needs two sides", (sources, targets))
+        with self._fault(f"cut_one_way {', '.join(senders)} -> {', '.join(receivers)}", senders[0], named=False):
+            self._delay([(sender, receiver, inf) for sender in senders for receiver in receivers])
 
     def slow_link(self, one: Side, other: Side, delay_s: float = 0.2) -> None:
         """Delay the messages between the peers `one` and the peers `other` by `delay_s` in each direction, until `heal` is
         called. Each side is one name or several. A later call replaces the delay of the same link."""
         __tracebackhide__ = True
-        ones, others = self._sides("a slow link needs two sides", (one, other))
+        first_side, second_side = self._sides("a slow link needs two sides", (one, other))
         _need_delay(delay_s)
-        with self._fault(f"slow_link {', '.join(ones)} | {', '.join(others)} by {delay_s:g} s", ones[0], named=False):
-            self._delay([(*link, delay_s) for link in sorted(between(ones, others))])
+        with self._fault(
+            f"slow_link {', '.join(first_side)} | {', '.join(second_side)} by {delay_s:g} s", first_side[0], named=False
+        ):
+            self._delay([(*link, delay_s) for link in sorted(between(first_side, second_side))])
 
     def _delay(self, delays: Sequence[tuple[str, str, float]]) -> None:
         self._cut(self._cuts._replace(delays=(*self._cuts.delays, *delays)))
@@ -349,8 +353,8 @@ class Cluster(ABC):
             self._cut(Cuts())
         self._faults.lines.append("heal")
 
-    def _reaches(self, one: str, other: str) -> bool:
-        return not self._cuts.separate(one, other)
+    def _reaches(self, peer: str, other: str) -> bool:
+        return not self._cuts.separate(peer, other)
 
     # --- disks -------------------------------------------------------------------------------------------------------
 
@@ -420,14 +424,16 @@ class Cluster(ABC):
         leader have noticed. A real peer checks its free space once a second."""
         __tracebackhide__ = True
         was_full = self._disk_faults.get(name, DiskFaults()).is_full
-        self._put_disk_faults({one: its for one, its in {**self._disk_faults, name: faults}.items() if any(its)})
+        self._put_disk_faults(
+            {peer: peer_faults for peer, peer_faults in {**self._disk_faults, name: faults}.items() if any(peer_faults)}
+        )
         await trio.lowlevel.checkpoint()
         with _limit(REACH_S):
             while faults.is_full != was_full and self._state(name) == "running":
-                found = await self._progress(self._running(self._gid_of(name)))
-                leader = followed_leader(found, self._reaches)
+                progress = await self._progress(self._running(self._gid_of(name)))
+                leader = followed_leader(progress, self._reaches)
                 must_know = (name, leader) if leader and self._reaches(leader, name) else (name,)
-                if all(one in found and (name in found[one].no_space) == faults.is_full for one in must_know):
+                if all(peer in progress and (name in progress[peer].no_space) == faults.is_full for peer in must_know):
                     break
                 await trio.sleep(STATUS_S)
             return
@@ -475,8 +481,8 @@ class Cluster(ABC):
             gid = self._gid_of(name)
             with _limit(limit_s) as limit:
                 while name in (up := self._running(gid)) and 2 * (len(up) - 1) > len(self.addresses(gid)):
-                    its = (await self._progress([name])).get(name)
-                    if (its and not its.recovering) or not all(self._reaches(name, one) for one in up):
+                    progress = (await self._progress([name])).get(name)
+                    if (progress and not progress.recovering) or not all(self._reaches(name, peer) for peer in up):
                         break
                     await trio.sleep(STATUS_S)
             if limit.cancelled_caught:
@@ -516,7 +522,7 @@ class Cluster(ABC):
         self._need_group(gid)
         leader = await self.leader(gid, limit_s) if any(self._cuts) else ""
         self._faults.lines.append(f"snapshot of group {gid}")
-        await self._snapshot(gid, limit_s, [one for one in self.addresses(gid) if self._cuts.separate(leader, one)])
+        await self._snapshot(gid, limit_s, [name for name in self.addresses(gid) if self._cuts.separate(leader, name)])
 
     # --- members -----------------------------------------------------------------------------------------------------
 

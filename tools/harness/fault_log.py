@@ -67,13 +67,13 @@ class FaultLog:
     def at_end(self) -> list[str]:
         """Return the mistakes that have not been reported to the test yet, one sentence each. Call this when the test has
         ended, because only then is it certain that a call will never be awaited or a block never entered."""
-        found, self.missed = [*self.missed, *self._blocks.values()], []
+        mistakes, self.missed = [*self.missed, *self._blocks.values()], []
         for call, text in self._calls:
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
                 call.close()
-                found.append(text)
+                mistakes.append(text)
         self._blocks.clear()
-        return found + [text for check in self.checks for text in check()]
+        return mistakes + [text for check in self.checks for text in check()]
 
     def must_enter(
         self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]

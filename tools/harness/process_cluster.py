@@ -132,8 +132,10 @@ class ProcessCluster(Cluster):
     async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
         manifest = self._local.manifest
         async with network(manifest.cluster, manifest.token) as rpc:
-            found = await peer_statuses(rpc, {name: at for name, at in manifest.addresses().items() if name in names})
-        return {name: _progress_in(status) for name, status in found.items()}
+            statuses = await peer_statuses(
+                rpc, {name: address for name, address in manifest.addresses().items() if name in names}
+            )
+        return {name: _progress_in(status) for name, status in statuses.items()}
 
     async def _leader(self, gid: int, limit_s: float) -> str:
         return await self._local.leader(gid, limit_s)
@@ -158,10 +160,10 @@ class ProcessCluster(Cluster):
     async def _add_peer(self, gid: int) -> str:
         manifest = self._local.manifest
         async with network(manifest.cluster, manifest.token) as rpc:
-            found = await find_members(rpc, gid, self.addresses(gid).values())
-        if found is None:
+            answer = await find_members(rpc, gid, self.addresses(gid).values())
+        if answer is None:
             raise ClusterError(f"no peer was added to group {gid}: none of its peers answers")
-        members = found.membership  # a learner is left from a call that has failed
+        members = answer.membership  # a learner is left from a call that has failed
         await add_peer(self._local, name := peer_name(gid, min(dict(members.learners), default=members.next_id)))
         return name
 

@@ -39,9 +39,13 @@ def followed_leader(group: Mapping[str, Progress], reaches: Callable[[str, str],
     `group` has the progress of the group's running peers, by name. `reaches(a, b)` tells whether the network connects two
     peers.
     """
-    for name, its in group.items():
-        near = [one for one in its.voters if one in group and group[one].term == its.term and reaches(name, one)]
-        if its.role == "leader" and 2 * len(near) > len(its.voters):
+    for name, progress in group.items():
+        reachable = [
+            voter
+            for voter in progress.voters
+            if voter in group and group[voter].term == progress.term and reaches(name, voter)
+        ]
+        if progress.role == "leader" and 2 * len(reachable) > len(progress.voters):
             return name
     return None
 

@@ -29,13 +29,13 @@ def story_lines(folder: Path, own: Iterable[tuple[int, str, str]], ready_ms: int
     time in ms, who acted, and the text. `ready_ms` is the wall time at which the test got its cluster; most earlier events
     are left out.
     """
-    found = [Event(time_ms, who, 0, "test", 0, text) for time_ms, who, text in own]
+    timeline = [Event(time_ms, who, 0, "test", 0, text) for time_ms, who, text in own]
     try:
         scope = scope_of([folder])
         traces = readable_traces(scope.places)
         unread = sorted({place.name for place in (*scope.places, *scope.lost)} - {trace.name for trace in traces})
         gaps = [f"the story lacks what only these disks knew: {', '.join(unread)}"] if unread else []
-        found += (
+        timeline += (
             event
             for event in events(traces, old_traces(readable_traces(scope.aside), traces))
             if event.kind not in (*DETAILS, *ENDS)
@@ -44,5 +44,5 @@ def story_lines(folder: Path, own: Iterable[tuple[int, str, str]], ready_ms: int
         )
     except (Failure, OSError) as error:
         gaps = [f"the story lacks the events of the peers: {error}"]
-    lines = timeline_lines(sorted(found, key=Event.place), sys.maxsize)
+    lines = timeline_lines(sorted(timeline, key=Event.place), sys.maxsize)
     return ["what happened, in order:", *(f"  {line}" for line in lines), *gaps]

@@ -113,13 +113,15 @@ class CheckingClients:
             with suppress(CallFailed):
                 reply = decode_reply(await rpc.call(address, QUERY, [None], gid=0, timeout_s=ATTEMPT_S), QUERY_FIELDS)
                 if reply.code is Code.OK:
-                    answers.append(found := routing_of(reply))
-                    told = f"configuration {found.current.num}"
-                    read = Op("reader", "query", name.encode(), start=start, end=self._now(), result="ok", answer=told)
-                    if before is not None and _contradicts(found, before[0]):
+                    answers.append(routing := routing_of(reply))
+                    description = f"configuration {routing.current.num}"
+                    read = Op(
+                        "reader", "query", name.encode(), start=start, end=self._now(), result="ok", answer=description
+                    )
+                    if before is not None and _contradicts(routing, before[0]):
                         self._went_back = self._went_back or (before[1], read)
-                    if self._newest is None or found.age > self._newest[0].age:
-                        self._newest = found, read
+                    if self._newest is None or routing.age > self._newest[0].age:
+                        self._newest = routing, read
 
         async with trio.open_nursery() as nursery:
             for name, address in self._cluster.addresses(0).items():
@@ -216,23 +218,25 @@ class CheckingClients:
     def _violations(self) -> list[str]:
         """Check the recorded answers, and return a description of each violation: a history that is not linearizable, or a
         configuration that went back. The offending operations are also added to the test's timeline."""
-        found, offending = [], [*self._went_back]
+        violations, offending = [], [*self._went_back]
         if (verdict := judge(self.history)).failed:
             worst = verdict.failed[0]
             offending += dict.fromkeys(
                 (*worst.conflict[:SHOWN], *worst.stuck[:1]) if worst.verdict == "illegal" else ()
             )
             what = "is not linearizable: a read was stale, or a write was lost or applied twice"
-            found.append(f"the history {what if worst.verdict == 'illegal' else 'is too hard to check'}\n{verdict}")
+            violations.append(
+                f"the history {what if worst.verdict == 'illegal' else 'is too hard to check'}\n{verdict}"
+            )
         if self._went_back:
-            found.append(
+            violations.append(
                 "\n  ".join(["the configuration went back, or changed under its number:", *map(str, self._went_back)])
             )
         for op in offending:
             sent_ms, end_ms = (int(1000 * (self._began_wall_s + at)) for at in (op.start, _last_seen(op)))
             words = str(op).removeprefix(f"{op.client}: ").removesuffix(op._times())
             self._cluster._faults.events.append((end_ms, op.client, f"OFFENDING: {words}(sent at {clock(sent_ms)})"))
-        return found
+        return violations
 
 
 def _last_seen(op: Op) -> float:

@@ -228,12 +228,12 @@ class Injector:
 def _path(request: Request) -> str:
     """Return the real, absolute path that an intercepted system call refers to. Only `open` and `truncate` follow a
     symbolic link at the end of the path."""
-    verb, directory, at = _ON_PATHS[request.name]
-    base, own = _AT_FDCWD if directory is None else ctypes.c_int(request.arguments[directory]).value, request.thread
-    text = os.fsdecode(request.memory(request.arguments[at], 4096).partition(b"\0")[0])
-    path = Path(f"/proc/{own}/cwd" if base == _AT_FDCWD else f"/proc/{own}/fd/{base}", text)
+    verb, directory, path_argument = _ON_PATHS[request.name]
+    base, thread = _AT_FDCWD if directory is None else ctypes.c_int(request.arguments[directory]).value, request.thread
+    text = os.fsdecode(request.memory(request.arguments[path_argument], 4096).partition(b"\0")[0])
+    path = Path(f"/proc/{thread}/cwd" if base == _AT_FDCWD else f"/proc/{thread}/fd/{base}", text)
     if path.is_relative_to("/proc/self"):
-        path = Path(f"/proc/{own}", path.relative_to("/proc/self"))
+        path = Path(f"/proc/{thread}", path.relative_to("/proc/self"))
     if verb in ("open", "truncate"):
         return os.path.realpath(path)
     return os.path.normpath(Path(os.path.realpath(path.parent), path.name))
@@ -284,7 +284,9 @@ def _end_as_python_does(runner: asyncio.Runner | None) -> list[str]:
         runner.close()
     internals: Any = threading
     internals._shutdown()
-    left = [one for one in threading.enumerate() if not one.daemon and one is not threading.current_thread()]
-    while any(one.ident in sys._current_frames() for one in left):
+    left = [
+        thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.current_thread()
+    ]
+    while any(thread.ident in sys._current_frames() for thread in left):
         select.poll().poll(5)
     return [NOT_JOINED] * bool(left)

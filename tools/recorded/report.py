@@ -53,13 +53,13 @@ def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
 
 def _explain(trial: Trial, sweep: Sweep) -> list[str]:
     causes, lines = sweep.causes(), []
-    for found in causes[:SHOWN]:
-        keep_only(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {found.failure.cause}")
-        write_tree(Path(copy, "folder"), found.tree, *trial.real)
-        lines += [found.failure.title, *(f"  {line}" for line in found.calls)]
+    for failed in causes[:SHOWN]:
+        keep_only(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
+        write_tree(Path(copy, "folder"), failed.tree, *trial.real)
+        lines += [failed.failure.title, *(f"  {line}" for line in failed.calls)]
         lines += [f"  a copy of that folder: {copy}/folder", ""]
     lines[0] = f"the check fails after {KINDS[sweep.kind][1]}: {lines[0]}"
-    return [*lines, *(f"also: {found.failure.title}" for found in causes[SHOWN:])]
+    return [*lines, *(f"also: {failed.failure.title}" for failed in causes[SHOWN:])]
 
 
 def _about_a_kill(kill: Sweep) -> str:

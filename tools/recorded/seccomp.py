@@ -98,7 +98,7 @@ def install_filter() -> int:
     code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 0, count + 1, _ARCH), (_LOAD, 0, 0, 0)]
     code += [(_JUMP_IF_EQUAL, count - at, 0, number) for at, number in enumerate(_NAMES)]
     code += [(_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)]
-    instructions = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *one) for one in code))
+    instructions = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in code))
     program = ctypes.create_string_buffer(struct.pack("HP", len(code), ctypes.addressof(instructions)))
     _libc.prctl(_PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
     try:

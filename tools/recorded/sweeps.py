@@ -31,7 +31,7 @@ SWALLOWED = (
 DIFFERS = "some calls, because the file calls differ from run to run"
 
 
-class Found(NamedTuple):
+class FailedState(NamedTuple):
     """This describes one state of the files in which the user's check fails: the failure, the file calls that led to it,
     and the files (`tree`). Among failures with the same cause, the report shows the one with the smallest `size`."""
 
@@ -50,7 +50,7 @@ class Sweep(ABC):
     def __init__(self, trial: Trial, kind: str) -> None:
         self.trial, self.kind = trial, kind
         self.failures = Counter[str]()
-        self._smallest: dict[str, Found] = {}
+        self._smallest: dict[str, FailedState] = {}
         self._count, self._gaps, self._is_sample, self._has_threads = 0, set[str](), False, False
         self._seen, self._recoveries = set[bytes](), ""
         self._passed: list[Callable[[], tuple[State, list[str]]]] = []
@@ -87,13 +87,13 @@ class Sweep(ABC):
             f", with {'crashes' if self.unit == Sweep.unit else 'faults'} in {done} of {len(self._passed)} recoveries"
         )
 
-    def _note(self, found: Found) -> None:
-        self.failures[cause := found.failure.cause] += 1
-        self._smallest[cause] = min(self._smallest.get(cause, found), found, key=lambda one: one.size)
+    def _note(self, failed: FailedState) -> None:
+        self.failures[cause := failed.failure.cause] += 1
+        self._smallest[cause] = min(self._smallest.get(cause, failed), failed, key=lambda candidate: candidate.size)
 
-    def causes(self) -> list[Found]:
+    def causes(self) -> list[FailedState]:
         """Return the simplest failure for each distinct cause, with the simplest of all first."""
-        return sorted(self._smallest.values(), key=lambda found: found.size)
+        return sorted(self._smallest.values(), key=lambda failed: failed.size)
 
     @property
     def is_whole(self) -> bool:
@@ -155,7 +155,7 @@ class PowerCutSweep(Sweep):
                         if not self.failures:  # a smaller state may fail, too
                             runs, left = min(runs, 2 * AFTER_A_FAILURE), AFTER_A_FAILURE
                         lost, calls = replay.explain(loss)
-                        self._note(Found((lost, cut), failure, [*earlier, *calls], tree))
+                        self._note(FailedState((lost, cut), failure, [*earlier, *calls], tree))
                     elif self.trial.recover and not earlier:
                         self._passed.append(partial(self._again, run, cut, loss))
             most *= 4
@@ -199,8 +199,8 @@ class FaultSweep(Sweep):
             if failure:
                 if not self.failures:
                     runs = min(runs, AFTER_A_FAILURE)
-                found = Found((0, self._count), failure, [*earlier, *_explain(struck, line)], state.tree)
-                self._note(self._with_lines(run, fault, found, earlier, line))
+                failed = FailedState((0, self._count), failure, [*earlier, *_explain(struck, line)], state.tree)
+                self._note(self._with_lines(run, fault, failed, earlier, line))
             elif self.trial.recover and not earlier and (key := _key(state.tree, state.owed)) not in self._seen:
                 self._seen.add(key)
                 self._passed.append(partial(_same, state, _explain(struck, line)))
@@ -231,7 +231,7 @@ class FaultSweep(Sweep):
             return struck, state, None
         return struck, state, struck.hang or self.trial.check_state(state)
 
-    def _with_lines(self, run: Run, fault: Fault, found: Found, earlier: list[str], line: str) -> Found:
+    def _with_lines(self, run: Run, fault: Fault, failed: FailedState, earlier: list[str], line: str) -> FailedState:
         """Return the failure with source lines in its list of file calls. For the first interrupt that fails with a new
         cause, this repeats the run; any other failure is returned unchanged.
 
@@ -239,12 +239,12 @@ class FaultSweep(Sweep):
         places where Python itself never does.
         """
         __tracebackhide__ = True
-        if self.kind != "interrupt" or found.failure.cause in (HANGS, *self.failures):
-            return found
+        if self.kind != "interrupt" or failed.failure.cause in (HANGS, *self.failures):
+            return failed
         struck, state, failure = self._try(run, fault, names_lines=True)
-        if not failure or failure.cause != found.failure.cause:
-            return found
-        return Found(found.size, failure, [*earlier, *_explain(struck, line)], state.tree)
+        if not failure or failure.cause != failed.failure.cause:
+            return failed
+        return FailedState(failed.size, failure, [*earlier, *_explain(struck, line)], state.tree)
 
 
 def _same(state: State, calls: list[str]) -> tuple[State, list[str]]:

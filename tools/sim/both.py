@@ -79,8 +79,8 @@ class ClusterFactory:
             finally:
                 cluster._has_ended, self._down = True, dict(cluster._down())
                 with trio.CancelScope(shield=True):
-                    found = await cluster._progress(cluster._running())
-                self._peers = {name: found.get(name) or cluster._state(name) for name in cluster.addresses()}
+                    progress = await cluster._progress(cluster._running())
+                self._peers = {name: progress.get(name) or cluster._state(name) for name in cluster.addresses()}
                 self._judge_ends(cluster)
 
     def _watch_calls(self, cluster: Cluster) -> None:
@@ -181,8 +181,10 @@ class ClusterFactory:
         own = [*((time_ms, "the test", line) for time_ms, line in calls), *self._faults.events]
         lines += story_lines(folder, own, self._ready_ms)
         lines.append("the peers at the end:" if self._peers else "the cluster did not start")
-        for name, its in self._peers.items():
-            lines.append(f"  {name}: {stored_progress(its, folder / name) if isinstance(its, str) else its}")
+        for name, peer_state in self._peers.items():
+            lines.append(
+                f"  {name}: {stored_progress(peer_state, folder / name) if isinstance(peer_state, str) else peer_state}"
+            )
         logs = self._cluster._log_lines() if isinstance(self._cluster, ProcessCluster) else []
         return [*lines, f"their disks: {command('shardkv inspect', folder)}", *logs]
 
