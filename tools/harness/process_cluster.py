@@ -367,6 +367,6 @@ def _progress_in(status: PeerStatus) -> Progress:
     voters = tuple(peer_name(status["gid"], peer) for peer, votes, *_ in status.get("members", ()) if votes)
     indexes = status["commit"], status["flushed"][1], status["last"][1]
     recovering, voters = status["mode"] == "recovering", voters or (status["name"],)
-    short = [status["peer"]] * status["no_space"] + status.get("short_followers", [])
+    short = ([status["peer"]] if status["no_space"] else []) + status.get("short_followers", [])
     no_space = tuple(peer_name(status["gid"], peer) for peer in short)
     return Progress(status["role"], status["term"], *indexes, recovering, voters, no_space)

@@ -29,7 +29,7 @@ class Progress(NamedTuple):
     leads."""
 
     def __str__(self) -> str:
-        role = f"{'recovering ' * self.recovering}{self.role}"
+        role = f"recovering {self.role}" if self.recovering else self.role
         return f"{role}, term {self.term}, commit {self.commit}, snapshot {self.snapshot}, last {self.last}"
 
 

@@ -201,7 +201,10 @@ class CheckingClients:
         """
         __tracebackhide__ = True
         is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
-        if wrong := self._violations() + [f"{NOTHING} before it was cancelled"] * (is_cancelled and not self.succeeded):
+        wrong = self._violations()
+        if is_cancelled and not self.succeeded:
+            wrong.append(f"{NOTHING} before it was cancelled")
+        if wrong:
             raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
         how = f"{type(leaves(error)[0]).__name__} ended the workload after {self.succeeded} operations"
         self._cluster._faults.remarks.append(
@@ -212,7 +215,9 @@ class CheckingClients:
         """Return a sentence that names the shards or controllers that did not answer the workload's first or last
         operations within `limit_s`. Return "" if all have answered."""
         shards = [shard for shard in self._waits_for if shard is not None]
-        parts = ["the controllers"] * (None in self._waits_for) + ([named("shard", shards)] if shards else [])
+        parts = ["the controllers"] if None in self._waits_for else []
+        if shards:
+            parts.append(named("shard", shards))
         return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
     def _violations(self) -> list[str]:
@@ -293,9 +298,9 @@ async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[Che
         if error is not None:
             load._check_interrupted(error)
             raise error
-    wrong = load._violations() + [f"{NOTHING} in its block: give the cluster time to serve there"] * (
-        not load.succeeded
-    )
+    wrong = load._violations()
+    if not load.succeeded:
+        wrong.append(f"{NOTHING} in its block: give the cluster time to serve there")
     if silent := load._unanswered(limit_s):
         wrong.append(f"the workload could not finish its checks: {silent}. End such faults inside its block")
     if wrong:

@@ -69,7 +69,7 @@ class FileCall(NamedTuple):
 
     def __str__(self) -> str:
         path = self.path if self.path.isprintable() else repr(self.path)
-        return f"{self.verb} {path}" + f" ({self.size_bytes} bytes)" * (self.size_bytes > 1)
+        return f"{self.verb} {path} ({self.size_bytes} bytes)" if self.size_bytes > 1 else f"{self.verb} {path}"
 
 
 class Fault(NamedTuple):
@@ -289,4 +289,4 @@ def _end_as_python_does(runner: asyncio.Runner | None) -> list[str]:
     ]
     while any(thread.ident in sys._current_frames() for thread in left):
         select.poll().poll(5)
-    return [NOT_JOINED] * bool(left)
+    return [NOT_JOINED] if left else []

@@ -32,7 +32,7 @@ def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
         sweep.run(action)
     failed = [sweep for sweep in sweeps.values() if sweep.failures]
     remarks = trial.remarks(has_failed=bool(failed))
-    lines = [f"{kind}: " * (kinds != ("crash",)) + sweep.summary(remarks) for kind, sweep in sweeps.items()]
+    lines = [("" if kinds == ("crash",) else f"{kind}: ") + sweep.summary(remarks) for kind, sweep in sweeps.items()]
     summary = "\n".join(lines)
     playing.summaries.append((summary, not failed and all(sweep.is_whole for sweep in sweeps.values())))
     if not failed:

@@ -103,8 +103,10 @@ class Sweep(ABC):
     def summary(self, remarks: list[str]) -> str:
         """Return one line that says how many states were tried, how many failed, and what was left out. It includes the
         `remarks`."""
-        tried = f"{'all ' * self.is_whole}{'a sample of ' * self._is_sample}{self._count} {self.unit}"
-        tried += "s" * (self._count != 1) + " of one order of the threads and processes" * self._has_threads
+        extent = "all " if self.is_whole else "a sample of " if self._is_sample else ""
+        tried = f"{extent}{self._count} {self.unit}{'' if self._count == 1 else 's'}"
+        if self._has_threads:
+            tried += " of one order of the threads and processes"
         parts = [tried + self._recoveries]
         if self.failures:
             parts.append(f"the check fails in {self.failures.total()}")
@@ -136,7 +138,8 @@ class PowerCutSweep(Sweep):
             self._passed.append(partial(self._again, run, end, None))
             self._count, runs = 1, runs - 1
         while waiting:
-            replay, for_the_end = self.replay(run.watcher, run.start.owed, self._gaps), runs // 4 * (end in waiting)
+            replay = self.replay(run.watcher, run.start.owed, self._gaps)
+            for_the_end = runs // 4 if end in waiting else 0
             share = min(most, max((runs - for_the_end) // len(waiting), 1))
             for cut in sorted(islice(waiting, max(runs - for_the_end, 1))):
                 left, done = max(share, for_the_end) if cut == end else share, waiting.pop(cut)
@@ -191,9 +194,11 @@ class FaultSweep(Sweep):
             verbs = [call.verb for call in calls_for(self.kind, struck.injector.calls)[: fault.number + 1]]
             is_same = verbs == [call.verb for call in calls[: fault.number + 1]]
             if not struck.injector.struck:
-                self._gaps.update([DIFFERS] * (not struck.injector.gaps))
+                if not struck.injector.gaps:
+                    self._gaps.add(DIFFERS)
                 continue
-            self._gaps.update([DIFFERS] * (not is_same))
+            if not is_same:
+                self._gaps.add(DIFFERS)
             self._count += 1
             line = _line(run, calls[fault.number]) if is_same else ""
             if failure:
@@ -213,12 +218,12 @@ class FaultSweep(Sweep):
         """Return every fault that can be injected into these `calls`, in the order in which to try them. The order
         alternates between source lines and between ways to fail, so that a short sample has some of each."""
         ways = [(False, "")] if self.kind == "interrupt" else [(False, "once"), (False, "from then on")]
-        short = [(True, "from then on"), (True, ""), (True, "once")] * (self.kind == "disk-full")
+        short = [(True, "from then on"), (True, ""), (True, "once")] if self.kind == "disk-full" else []
         order = random.Random(0).sample(range(len(calls)), len(calls))
         seen, turns = Counter[tuple[str, str]](), {}
         for index in order:
             seen[place := (_line(run, calls[index]), calls[index].verb)] += 1
-            for at, way in enumerate(ways + short * (calls[index].size_bytes > 1)):
+            for at, way in enumerate(ways + short if calls[index].size_bytes > 1 else ways):
                 turns[Fault(self.kind, index, *way)] = seen[place], at, index
         return sorted(turns, key=turns.__getitem__)
 
