@@ -8,11 +8,13 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import trio
 
 from shardkv.client.api import Client
 from shardkv.config import NSHARDS
+from shardkv.ctrler.api import ControllerClient
 from shardkv.shell import command
 from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.errors import WrongCall
@@ -28,6 +30,33 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import Copies
 from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.simnet import World
+
+
+class _WatchedClients(Cluster):
+    """A cluster of `shardkv_both` gives out clients on which a forgotten `await` fails the test."""
+
+    def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[Client]:
+        """Connect a client as `Cluster.client` does. `SimCluster.client` is skipped on purpose: it takes other arguments,
+        and sets no deadline."""
+        return self._watched(Cluster.client(self, peer=peer, **options))
+
+    @asynccontextmanager
+    async def _watched(self, connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
+        __tracebackhide__ = True
+        async with connection as kv:
+            yield self._faults.must_await(kv)
+
+    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
+        """Return a client of the controllers, as `Cluster.controller_client` describes."""
+        return self._faults.must_await(super().controller_client(peer=peer))  # type: ignore[safe-super]
+
+
+class _RealHalf(_WatchedClients, ProcessCluster):
+    """This is the cluster that `shardkv_both` starts for the run of a test on real processes."""
+
+
+class _SimulatedHalf(_WatchedClients, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
+    """This is the cluster that `shardkv_both` starts for the run of a test on simulated peers."""
 
 
 class ClusterFactory:
@@ -72,7 +101,7 @@ class ClusterFactory:
         if self._cluster is not None:
             raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
         async with self._real(layout) if self._world is None else self._simulated(self._world, layout) as cluster:
-            self._watch_calls(cluster)
+            self._faults.must_await(cluster)
             self._ready_ms = int(time.time() * 1000)
             try:
                 yield cluster
@@ -82,21 +111,6 @@ class ClusterFactory:
                     progress = await cluster._progress(cluster._running())
                 self._peers = {name: progress.get(name) or cluster._state(name) for name in cluster.addresses()}
                 self._judge_ends(cluster)
-
-    def _watch_calls(self, cluster: Cluster) -> None:
-        """Make a forgotten `await` a mistake, on the cluster and on the clients that it gives out."""
-        watched, connect, control = self._faults.must_await, cluster.client, cluster.controller_client
-
-        @asynccontextmanager
-        async def entered(connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
-            __tracebackhide__ = True
-            async with connection as kv:
-                yield watched(kv)
-
-        vars(watched(cluster)).update(
-            client=lambda **options: entered(connect(**options)),
-            controller_client=lambda **options: watched(control(**options)),
-        )
 
     def _judge_ends(self, cluster: Cluster) -> None:
         """A peer's bug fails the test. Any other end may be meant, for a test can also send signals or delete files."""
@@ -130,7 +144,7 @@ class ClusterFactory:
     @asynccontextmanager
     async def _real(self, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
-        cluster = self._cluster = ProcessCluster(self._folder, cuts=True)
+        cluster = self._cluster = _RealHalf(self._folder, cuts=True)
         cluster.layout, cluster._faults = layout, self._faults
         async with cluster:
             await cluster.settle()
@@ -141,7 +155,7 @@ class ClusterFactory:
         __tracebackhide__ = True
         inner = sim_world_of(world)
         inner._faults = self._faults
-        cluster = self._cluster = SimCluster(
+        cluster = self._cluster = _SimulatedHalf(
             inner,
             controllers=layout.ctrl_peers,
             replicas=layout.replicas,
@@ -150,7 +164,6 @@ class ClusterFactory:
             lease_reads=layout.lease_reads,
         )
         cluster._copies = Copies(inner, self._folder)
-        vars(cluster)["client"] = partial(Cluster.client, cluster)  # its own has other arguments, and no deadline
         inner._trace.log = partial(self._note_simulated_end, cluster, set())
         try:
             await cluster._begin(layout.groups, join=layout.join)
