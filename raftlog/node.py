@@ -25,16 +25,12 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.raftlog import features
-from shardkv.raftlog.authors import own
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, ALWAYS, WITH_A_COMMIT, GroupClock, Slack
-from shardkv.raftlog.hooks import hooks_of
+from shardkv.raftlog.group_clock import ALWAYS, WITH_A_COMMIT
 from shardkv.raftlog.integrity import NodeComparison
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
-    Alarm,
-    Applied,
     Caller,
     NotLeader,
     NotTaken,
@@ -54,6 +50,7 @@ from shardkv.raftlog.messages import (
     TransferNow,
 )
 from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.reads import NodeReads
 from shardkv.raftlog.rollback import FORKED
 from shardkv.raftlog.rsm import Backlog, Maintenance, Rsm
@@ -65,7 +62,6 @@ from shardkv.raftlog.storage import (
     UnknownLevel,
     check_level,
     read_batch,
-    read_clock,
     write_clock,
     write_journal,
     write_save,
@@ -172,18 +168,12 @@ def in_batches(
 REPEATS_FROM_ENTRIES = 16
 """While so many entries wait, a leader looks for repeated operations. A group that keeps up saves that work."""
 
-ALARM_AGAIN_MS = 100
-"""If a command that the state machine waits for was not applied, the next attempt comes after this time."""
-
 PASS_ON_AGAIN_S = 60.0
 """A peer that has handed over because its state/ is slow does not do so again for this long."""
 
 GATHER_BYTES, GATHER_S = 8 << 10, 0.1
 """A follower that has just saved entries lets so many bytes of committed ones wait, at most for so long. Nobody waits for
 them, and an entry that is applied alone, with the processor's caches cold, takes several times as long."""
-
-TIME_LOOK_S = 0.25
-"""A turn looks whether the group's time must be stored, if no turn and no save has done so for this long."""
 
 
 T = TypeVar("T")
@@ -251,13 +241,8 @@ class Node:
         self.incarnation = core.state.incarnation = incarnation
         self.clock = clock
         self.wall_ms = wall_ms
-        self._group_clock = self._start_clock()
-        self._time_look_at = float("-inf")
-        self._clock_of: Leader | None = None
-        """The leadership in which the group's clock began."""
-        self._machine_alarm: Alarm | None = None
-        """What the state machine waits for, if this peer leads."""
-        self._alarm_proposed = False
+        self.time = NodeTime(self, SAVE)
+        self.time_ms, self.store_time = self.time.now_ms, self.time.store
         self.fatal = fatal
         self.limits = limits or NodeLimits()
         core.state.uses_lease = lease_reads
@@ -284,16 +269,6 @@ class Node:
         self._nursery: trio.Nursery | None = None
         self._role: tuple[int, PeerId | None] = (0, None)
         self._role_changed = trio.Event()
-
-    def _start_clock(self) -> GroupClock:
-        """The group's clock, from what this peer has stored. The core gets what it needs of it."""
-        state = self.core.state
-        with self.log.engine.read() as txn:
-            clock = GroupClock(self.clock, self.wall_ms, read_clock(txn, state.boot))
-        state.guess_ms = clock.guess_ms
-        state.time_ms = lambda: self.time_ms() if self.is_leader() else clock.lately_ms()
-        state.hear_time = lambda time_ms: clock.follow(time_ms, state.term)
-        return clock
 
     # --- what others see -----------------------------------------------------------------------------------------
 
@@ -361,49 +336,6 @@ class Node:
         """Gathered entries are no long backlog, even if a pause of this process has made them old."""
         return self._gather_until is not None or not self._backlog.is_long()
 
-    def time_ms(self) -> int:
-        """See `ReplicatedStateMachine.time_ms`."""
-        role = self.core.state.role
-        if not isinstance(role, Leader):
-            return self._group_clock.followed_ms()
-        if role is not self._clock_of:
-            self._clock_of = role
-            latest = max(self.rsm.time_ms, self.core.state.log.last_time_ms)
-            self._group_clock.begin(latest, tuple(self.core.state.voters.values()))
-        return self._group_clock.time_ms()
-
-    def store_time(self, slack: Slack) -> None:
-        """Store the group's time in a commit of its own, unless the stored one is good enough. Nobody waits for it."""
-        if (stored := self._group_clock.to_store(slack)) is not None:
-            self.log.submit(partial(write_clock, stored=stored, boot=self.core.state.boot), lambda _: None, SAVE)
-
-    def _look_at_time(self) -> None:
-        """Saves take the time along. A commit of its own would delay them, so there is one only if they have paused."""
-        now, state = self.clock(), self.core.state
-        if now >= self._time_look_at and self.log.busy_since is None:
-            self._time_look_at = now + TIME_LOOK_S
-            usable = not (state.needs_snapshot or state.no_space) and state.installing is None
-            alarm = self.rsm.machine.alarm(self.rsm.overlay) if usable else None
-            may_be_early = (hooks := hooks_of(self.rsm.machine)) is not None and hooks._alarm_checks_time
-            if alarm is not None and may_be_early and self.is_leader() and self._group_clock.has_jumped():
-                # Peers that are down will take this correction for downtime. With an entry, they are behind.
-                self.submit(own(alarm.command), lambda _: None)
-            self.store_time(ALONE if alarm is None else ALONE_IF_AWAITED)
-
-    def _follow_alarm(self, alarm: Alarm) -> None:
-        """Propose the command that the state machine waits for, if its time has come."""
-        if self._alarm_proposed or not self.is_leader() or self.time_ms() < alarm.time_ms:
-            return
-
-        def done(outcome: OperationOutcome) -> None:
-            self._alarm_proposed = False
-            if not isinstance(outcome, Applied):
-                self._machine_alarm = Alarm(self.time_ms() + ALARM_AGAIN_MS, alarm.command)
-
-        self._alarm_proposed = True
-        self._submitted.append((own(alarm.command), done))
-        self._submitted_bytes += submitted_size(self._submitted[-1][0])
-
     @property
     def no_space(self) -> bool:
         """Whether this peer's disk or map is nearly full: whoever watches it says so here."""
@@ -462,6 +394,11 @@ class Node:
             self._submitted.append((operation, done))
             self._submitted_bytes += submitted_size(operation)
             self.wake()
+
+    def queue_own(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None:
+        """Queue an operation of this leader itself for the present turn. Unlike `submit`, this ignores the queue's limits."""
+        self._submitted.append((operation, done))
+        self._submitted_bytes += submitted_size(operation)
 
     def start(self, operation: Operation) -> LogId | None:
         """Propose an operation at once, without a callback. None if this peer does not lead."""
@@ -604,8 +541,8 @@ class Node:
         due = self.core.deadline()
         if self._gather_until is not None:
             due = min(due, self._gather_until)
-        if self._machine_alarm is not None and not self._alarm_proposed and self.is_leader():
-            due = min(due, self._group_clock.clock_at(self._machine_alarm.time_ms))
+        if self.time.alarm is not None:
+            due = min(due, self.time.alarm_due())
         return due if self.maintenance.due is None else min(due, self.maintenance.due)
 
     def _turn(self, *, timed: bool = True) -> None:
@@ -620,8 +557,8 @@ class Node:
         # Most turns have one thing to do, and a call that finds nothing is a large part of their time.
         if self._entries_wanted:
             self._read_entries()
-        if self._machine_alarm is not None:
-            self._follow_alarm(self._machine_alarm)
+        if self.time.alarm is not None:
+            self.time.propose_if_due(self.time.alarm)
         if self._submitted:
             self._propose()
         self._reads.ask()
@@ -644,7 +581,7 @@ class Node:
         if core.state.stalled:
             self.fatal(StorageStalled(f"{StorageStalled.WORDS} {core.state.config.storage_stall_s} s"))
         self._look_at_role()
-        self._look_at_time()
+        self.time.store_if_due()
         self.maintenance.work()
         self._in_turn = False
 
@@ -782,7 +719,7 @@ class Node:
     def _apply(self) -> bool:
         if not self._backlog.apply_some():
             return False
-        self._machine_alarm = self.rsm.machine.alarm(self.rsm.overlay) if self.is_leader() else None
+        self.time.refresh_alarm()
         self.core.applied(self.rsm.applied.index)
         return True
 
@@ -802,7 +739,7 @@ class Node:
         journal, self._journal = self._journal, []
         # During a flush the disk is busy, and a save on this thread would stop the event loop for long.
         submit = self.log.submit_inline if self.rsm.flushing is None else self.log.submit
-        stored, boot = self._group_clock.to_store(WITH_A_COMMIT), self.core.state.boot
+        stored, boot = self.time.group_clock.to_store(WITH_A_COMMIT), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:
             write_save(txn, save, journal)
@@ -812,7 +749,7 @@ class Node:
 
     def _saved(self, ticket: int) -> None:
         now = self.clock()
-        self._time_look_at = now + TIME_LOOK_S
+        self.time.note_save(now)
         self.core.saved(ticket, now)
         self.wake()
 
@@ -968,7 +905,7 @@ class Node:
                 await trio.sleep(0.005)
             await self.maintenance.all_flushed()
         journal = self.journal_with("stop")
-        stored, boot = self._group_clock.to_store(ALWAYS), self.core.state.boot
+        stored, boot = self.time.group_clock.to_store(ALWAYS), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:
             write_journal(txn, journal)

@@ -33,7 +33,8 @@ from shardkv.raftlog.messages import (
     StateHash,
     TransferNow,
 )
-from shardkv.raftlog.node import ALARM_AGAIN_MS, GATHER_S, REPEATS_FROM_ENTRIES, StorageStalled, in_batches
+from shardkv.raftlog.node import GATHER_S, REPEATS_FROM_ENTRIES, StorageStalled, in_batches
+from shardkv.raftlog.node_time import ALARM_AGAIN_MS
 from shardkv.raftlog.rsm import BACKGROUND_S, BACKLOG_S, REPEATS_KEPT, Repeats
 from shardkv.raftlog.storage import index_key, read_clock
 from shardkv.raftlog.types import LEVEL, LogId, Member, Mode, Shortage

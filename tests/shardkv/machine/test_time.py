@@ -279,7 +279,7 @@ def test_no_read_returns_a_due_key_however_late_the_alarm_is(read: Any, lease_re
         cluster = await one_group(world, shards=1, lease_reads=lease_reads)
         kv, group = cluster.client(), cluster.group(1)
         for peer in group.peers.values():
-            peer.node._alarm_proposed = True
+            peer.node.time._alarm_proposed = True
         await kv.put("k", b"v", ttl=0.5)
         assert await read(kv)
         await trio.sleep(0.5)
@@ -317,7 +317,7 @@ def test_a_due_key_is_read_as_missing_while_space_is_short() -> None:
         kv, group = cluster.client(), cluster.group(1)
         await kv.put("k", b"v", ttl=0.5)
         for peer in group.peers.values():
-            peer.node._alarm_proposed = peer.node.no_space = True
+            peer.node.time._alarm_proposed = peer.node.no_space = True
         await trio.sleep(1)
         assert await kv.get("k", default=None, deadline_s=1) is None
 

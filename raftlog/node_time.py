@@ -1,0 +1,144 @@
+"""This module keeps the group's time for one node, and acts on the alarm of the node's state machine.
+
+A state machine may not read a clock, so the leader writes the *group's time* into each entry. `shardkv.raftlog.group_clock`
+has the rules of that time, without I/O. This module connects them to the node's role, its Raft core and its disk.
+
+An *alarm* is a command that the state machine wants to have applied at a certain time, for example to delete expired keys.
+The leader proposes it when that time has come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+from shardkv.raftlog.authors import own
+from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, GroupClock, Slack
+from shardkv.raftlog.hooks import hooks_of
+from shardkv.raftlog.machine import Alarm, Applied, Operation, OperationOutcome
+from shardkv.raftlog.rsm import Rsm
+from shardkv.raftlog.state import Leader
+from shardkv.raftlog.storage import read_clock, write_clock
+from shardkv.store.engine import Writer
+from shardkv.store.failpoints import DurableStep
+
+ALARM_AGAIN_MS = 100
+"""If the command of an alarm was proposed but not applied, the leader proposes it again after this many milliseconds."""
+
+TIME_CHECK_S = 0.25
+"""The node checks whether the group's time must be stored when this many seconds have passed without a check or a save."""
+
+
+class _Node(Protocol):
+    """This protocol lists the parts of a `Node` that `NodeTime` uses."""
+
+    core: RaftCore
+    rsm: Rsm
+    log: Writer
+    clock: Callable[[], float]
+    wall_ms: Callable[[], int]
+
+    def is_leader(self) -> bool: ...
+    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None: ...
+    def queue_own(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None: ...
+
+
+class NodeTime:
+    """This keeps the group's time for one node: it tells the time, stores it on disk, and proposes the command that the
+    state machine wants to have applied at a certain time (its alarm)."""
+
+    def __init__(self, node: _Node, save_step: DurableStep) -> None:
+        """Start the group's clock from the time that this peer has stored, and let the Raft core read and set that clock.
+        `save_step` names the crash points of a commit that stores the time."""
+        self._node, self._save_step = node, save_step
+        state = node.core.state
+        with node.log.engine.read() as txn:
+            clock = GroupClock(node.clock, node.wall_ms, read_clock(txn, state.boot))
+        state.guess_ms = clock.guess_ms
+        state.time_ms = lambda: self.now_ms() if isinstance(state.role, Leader) else clock.lately_ms()
+        state.hear_time = lambda time_ms: clock.follow(time_ms, state.term)
+        self.group_clock = clock
+        self.alarm: Alarm | None = None
+        """If this peer leads, this is the command that the state machine wants applied next, with its time."""
+        self._alarm_proposed = False
+        self._leadership: Leader | None = None
+        """This is the leader role for which the group's clock was last started. Each new role starts the clock again."""
+        self._next_check = float("-inf")
+
+    # --- the time ----------------------------------------------------------------------------------------------------
+
+    def now_ms(self) -> int:
+        """Return the group's present time in ms since 1970. A leader decides this time. Any other peer returns its
+        estimate, or 0 if it has none."""
+        state = self._node.core.state
+        role = state.role
+        if not isinstance(role, Leader):
+            return self.group_clock.followed_ms()
+        if role is not self._leadership:
+            self._leadership = role
+            latest = max(self._node.rsm.time_ms, state.log.last_time_ms)
+            self.group_clock.begin(latest, tuple(state.voters.values()))
+        return self.group_clock.time_ms()
+
+    def store(self, slack: Slack) -> None:
+        """Store the group's time in a commit of its own, unless the stored time is still accurate within `slack`. Nobody
+        waits for the commit."""
+        if (stored := self.group_clock.to_store(slack)) is not None:
+            job = partial(write_clock, stored=stored, boot=self._node.core.state.boot)
+            self._node.log.submit(job, lambda _: None, self._save_step)
+
+    def note_save(self, now: float) -> None:
+        """Postpone the next check of the stored time, because a save of the log has just ended, and saves store the time."""
+        self._next_check = now + TIME_CHECK_S
+
+    def store_if_due(self) -> None:
+        """Store the group's time if the stored one is outdated and the log has not been saved for a while. The node calls
+        this in each turn of its loop.
+
+        Each save of the log stores the time too. A separate commit would delay the saves, so there is one only when they
+        have paused.
+        """
+        node = self._node
+        now = node.clock()
+        if now >= self._next_check and node.log.busy_since is None:
+            self._next_check = now + TIME_CHECK_S
+            state, rsm = node.core.state, node.rsm
+            usable = not (state.needs_snapshot or state.no_space) and state.installing is None
+            alarm = rsm.machine.alarm(rsm.overlay) if usable else None
+            may_be_early = (hooks := hooks_of(rsm.machine)) is not None and hooks._alarm_checks_time
+            if alarm is not None and may_be_early and node.is_leader() and self.group_clock.has_jumped():
+                # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs
+                # shorter than the others, and then their estimate of the time does not count in an election.
+                node.submit(own(alarm.command), lambda _: None)
+            self.store(ALONE if alarm is None else ALONE_IF_AWAITED)
+
+    # --- the state machine's alarm -----------------------------------------------------------------------------------
+
+    def refresh_alarm(self) -> None:
+        """Ask the state machine which command it wants applied next, and when. Call this after entries were applied. Only
+        a leader keeps an alarm."""
+        node = self._node
+        self.alarm = node.rsm.machine.alarm(node.rsm.overlay) if isinstance(node.core.state.role, Leader) else None
+
+    def alarm_due(self) -> float:
+        """Return when the node must wake up to propose the alarm's command, on the node's monotonic clock. Return
+        infinity if there is no alarm, if it has been proposed already, or if this peer does not lead."""
+        if self.alarm is None or self._alarm_proposed or not self._node.is_leader():
+            return float("inf")
+        return self.group_clock.clock_at(self.alarm.time_ms)
+
+    def propose_if_due(self, alarm: Alarm) -> None:
+        """Propose the alarm's command, if this peer leads and the alarm's time has come. If the command is then not
+        applied, it is proposed again after `ALARM_AGAIN_MS`."""
+        if self._alarm_proposed or not self._node.is_leader() or self.now_ms() < alarm.time_ms:
+            return
+
+        def done(outcome: OperationOutcome) -> None:
+            self._alarm_proposed = False
+            if not isinstance(outcome, Applied):
+                self.alarm = Alarm(self.now_ms() + ALARM_AGAIN_MS, alarm.command)
+
+        self._alarm_proposed = True
+        self._node.queue_own(own(alarm.command), done)
