@@ -44,17 +44,15 @@ from shardkv.raftlog.messages import (
     Envelope,
     Message,
     SnapshotChunk,
-    SnapshotReply,
-    SnapshotSpace,
     StateHash,
     TransferNow,
 )
 from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.node_snapshots import NodeSnapshots
 from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.reads import NodeReads
 from shardkv.raftlog.rollback import FORKED
 from shardkv.raftlog.rsm import Backlog, Maintenance, Rsm
-from shardkv.raftlog.snapshot import SnapshotName, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, Save
 from shardkv.raftlog.storage import (
     CorruptLog,
@@ -254,10 +252,7 @@ class Node:
         self._reads = NodeReads(self)
         self._journal: list[JournalRecord] = []
         self._entries_wanted: deque[EntriesWanted] = deque()
-        self._snapshots_in = SnapshotReceiver(
-            self, rsm.machine, log, rsm.writer, lambda: self.limits.snapshot_reserve_bytes
-        )
-        self._to_voter, self._to_learner = self._senders = SnapshotSender(self), SnapshotSender(self)
+        self.snapshots = NodeSnapshots(self)
         self.maintenance = Maintenance(self)
         self._alarm = TimedEvent()
         self._ring: Callable[[], Any] = self._alarm.ring
@@ -467,7 +462,7 @@ class Node:
         """Run until `stop`. If it is cancelled, the caller must close the writers and files."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._snapshots_in.clear_spare_slot()
+            self.snapshots.receiver.clear_spare_slot()
             await self._live()
             nursery.cancel_scope.cancel()
 
@@ -711,9 +706,10 @@ class Node:
         for read in effects.reads:
             self._reads.answer(read)
         for envelope in effects.snapshots:
-            self._on_snapshot(envelope)
+            self.snapshots.on_message(envelope)
         for peer in effects.snapshot_wanted:
-            self._send_snapshot_to(peer)
+            assert self._nursery is not None
+            self.snapshots.send_to(peer, self._nursery)
         self._entries_wanted += effects.entries_wanted
 
     def _apply(self) -> bool:
@@ -783,50 +779,6 @@ class Node:
         done = self.rsm.applied.index >= index if prepare else self.maintenance.compact_to(index)
         return done, log.last.index
 
-    def has(self, at: LogId) -> bool:
-        """See `SnapshotHost.has`."""
-        state = self.core.state
-        return at.index <= state.commit and not state.needs_snapshot
-
-    def reply(
-        self,
-        to: PeerId,
-        snapshot: SnapshotName,
-        wanted: int,
-        *,
-        installed: bool = False,
-        after: bytes = b"",
-        space: SnapshotSpace = SnapshotSpace.ENOUGH,
-    ) -> None:
-        """See `SnapshotHost.reply`."""
-        self.core.acknowledge_snapshot(
-            to, SnapshotReply(self.core.state.term, snapshot, wanted, installed, after, space)
-        )
-        self._ring()
-
-    def make_room(self, size_bytes: int) -> None:
-        """See `SnapshotHost.make_room`."""
-        self.rsm.make_room(size_bytes)
-
-    def drop_state(self) -> bool:
-        """See `SnapshotHost.drop_state`."""
-        return not self._backlog.entries and self.core.drop_state()
-
-    def refresh_view(self) -> None:
-        """See `SnapshotHost.refresh_view`."""
-        if not self._stopping:
-            self.rsm.overlay.refresh()
-
-    def state_dropped(self) -> None:
-        """See `SnapshotHost.state_dropped`."""
-        self.rsm.reopen()
-        self.note("state dropped")
-        self._ring()
-
-    def begin_install(self, at: LogId) -> bool:
-        """See `SnapshotHost.begin_install`."""
-        return not (self.maintenance.compacting or self._backlog.entries) and self.core.begin_install(at)
-
     def journal_with(self, name: str) -> list[JournalRecord]:
         """See `SnapshotHost.journal_with`."""
         if self._stopping:  # the next start knows a clean stop by the last line
@@ -835,38 +787,10 @@ class Node:
         journal, self._journal = self._journal, []
         return journal
 
-    def finish_install(self, at: LogId, membership: Membership) -> None:
-        """See `SnapshotHost.finish_install`."""
-        self.core.installed(at, membership)
-        self.maintenance.forget()
-        self.rsm.reopen()
-        self._ring()
-
-    def _on_snapshot(self, envelope: Envelope) -> None:
-        if isinstance(envelope.message, SnapshotChunk):
-            self._snapshots_in.on_chunk(envelope)
-            return
-        assert isinstance(envelope.message, SnapshotReply)
-        for sender in self._senders:
-            sender.on_reply(envelope.sender, envelope.message)
-
-    def _send_snapshot_to(self, peer: PeerId) -> None:
-        """A majority may need a voter, so it must not wait for a learner. To cancel the learner's snapshot would not do: a
-        voter that asks again and again would keep the learner out that is to replace it."""
-        assert self._nursery is not None
-        state = self.core.state
-        sender = self._to_voter if state.membership.is_voter(peer) else self._to_learner
-        later = any(one.peer == peer or one.waits(peer) for one in self._senders)
-        if later or sender.peer is not None or state.needs_snapshot:
-            self.core.snapshot_ended(peer)  # the core asks again when the peer is heard
-        else:
-            sender.peer = peer
-            self._nursery.start_soon(sender.send, peer)
-
     @property
     def snapshot_pin(self) -> int | None:
         """The log after this index must be kept for the peers that are getting a snapshot; None if there is none."""
-        return min((sender.pin for sender in self._senders if sender.pin is not None), default=None)
+        return self.snapshots.pin
 
     def snapshot_ended(self, peer: PeerId, *, installed: bool) -> None:
         """A transfer has ended, with or without success."""

@@ -505,7 +505,7 @@ class _ReadAhead:
         self._chunks[end] = self._reader.chunk(end)
 
 
-class _SendingNode(Protocol):
+class SendingNode(Protocol):
     """What `SnapshotSender` uses of its node."""
 
     core: RaftCore
@@ -523,7 +523,7 @@ class _SendingNode(Protocol):
 class SnapshotSender:
     """Sends snapshots from one node."""
 
-    def __init__(self, node: _SendingNode) -> None:
+    def __init__(self, node: SendingNode) -> None:
         self.peer: PeerId | None = None
         """The peer that is getting a snapshot now."""
         self.pin: int | None = None

@@ -40,7 +40,9 @@ LINKS = (
         "a leader sends one snapshot at a time, so a voter that the majority needs waits for a slow learner",
         (
             Edit(
-                "shardkv.raftlog.node", "if state.membership.is_voter(peer) else self._to_learner", "if True else None"
+                "shardkv.raftlog.node_snapshots",
+                "if state.membership.is_voter(peer) else self._to_learner",
+                "if True else None",
             ),
         ),
     ),

@@ -608,7 +608,7 @@ async def test_nothing_is_flushed_or_compacted_while_the_state_is_being_replaced
     peer = LoneNode(flush_idle_s=0.125)
     await peer.append(A)
     if step == "no state":
-        assert peer.node.drop_state()
+        assert peer.node.snapshots.drop_state()
     else:
         peer.log.held = "snapshot.intent"
         await peer.chunk(0, [B], [B])
@@ -627,7 +627,7 @@ async def test_a_compaction_waits_for_the_last_one_and_for_a_new_state(autojump_
     if busy == "compact":
         peer.node.compact_to(2, False)
     elif busy == "no state":
-        assert peer.node.drop_state()
+        assert peer.node.snapshots.drop_state()
     else:
         await peer.chunk(0, [C], [C])
     peer.node.maintenance.before_compaction = lambda index, go: begun.append(index)

@@ -567,7 +567,7 @@ def test_a_read_that_waits_for_its_caller_is_not_answered_from_a_state_that_was_
         await trio.sleep(2.0)
         world.net.rejoin(group.names[leader])
         await trio.sleep(2.0)
-        assert caller.again is not None and not told and node.drop_state()
+        assert caller.again is not None and not told and node.snapshots.drop_state()
         caller.again()
         await trio.sleep(0.1)
         assert told == [NotLeader(node.leader())]

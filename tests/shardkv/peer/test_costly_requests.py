@@ -187,9 +187,9 @@ def test_a_follower_keeps_its_state_while_entries_wait_to_be_applied_to_it() -> 
         slow.state.conditions = DiskConditions(commit_s=(1.0, 1.0))
         submit(group.peers[leader].node, [Put(b"k", bytes(2000))] * 3)
         await trio.sleep(0.5)
-        assert not slow.node.drop_state() and not slow.node.begin_install(LogId(1, 99))
+        assert not slow.node.snapshots.drop_state() and not slow.node.snapshots.begin_install(LogId(1, 99))
         await trio.sleep(5)
-        assert slow.node.drop_state()
+        assert slow.node.snapshots.drop_state()
 
     simulate(body)
 

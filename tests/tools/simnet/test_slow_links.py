@@ -21,6 +21,7 @@ from shardkv.protocol import Method
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.node_snapshots import NodeSnapshots
 from shardkv.raftlog.snapshot import SnapshotSender
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
@@ -180,8 +181,8 @@ async def test_a_move_copies_each_page_once(begin: Begin, data: dict[str, bytes]
 async def test_a_new_peer_is_filled_once(
     begin: Begin, monkeypatch: pytest.MonkeyPatch, data: dict[str, bytes], limits: NodeLimits | None
 ) -> None:
-    installed, finish = [], Node.finish_install
-    monkeypatch.setattr(Node, "finish_install", lambda *given: installed.append(finish(*given)))
+    installed, finish = [], NodeSnapshots.finish_install
+    monkeypatch.setattr(NodeSnapshots, "finish_install", lambda *given: installed.append(finish(*given)))
     async with begin(data, node_limits=limits) as trial, trial.slowly():
         position = await change_members(trial.rpc, 1, addresses(1), Method.PEER_ADD, [3, 4], 10)
         trial.peers.start(1, 3, 4, position)
