@@ -17,7 +17,7 @@ because the leader waits for its acknowledgement. While small entries follow eac
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
@@ -64,6 +64,8 @@ from shardkv.raftlog.storage import (
     write_journal,
     write_save,
 )
+from shardkv.raftlog.submissions import Submitted, in_batches, submitted_size
+from shardkv.raftlog.timed_event import TimedEvent
 from shardkv.raftlog.types import (
     LEVEL,
     ZERO,
@@ -78,39 +80,6 @@ from shardkv.raftlog.types import (
 )
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
-
-
-class TimedEvent:
-    """An event for one waiting task, with a timer. It is cheaper than a cancel scope for each wait. The timer only
-    ever moves to an earlier time, so the event may come too early: whoever waits must look again."""
-
-    def __init__(self) -> None:
-        self._wake = trio.Event()
-        self._timer = trio.CancelScope()
-        self._until = float("inf")  # the timer's deadline, which is slow to ask for
-
-    def ring(self) -> None:
-        """End the sleep, or the next one."""
-        self._wake.set()
-
-    def by(self, until: float) -> None:
-        """Ring at this time at the latest."""
-        if until < self._until:
-            self._until = self._timer.deadline = until
-
-    async def sleep(self, until: float) -> None:
-        """Until it was rung since the last sleep ended, or until this time at the latest."""
-        self.by(until)
-        await self._wake.wait()
-        self._wake = trio.Event()
-
-    async def run(self) -> None:
-        """The timer, for ever."""
-        while True:
-            with self._timer:
-                await trio.sleep_forever()
-            self._timer, self._until = trio.CancelScope(), float("inf")
-            self.ring()
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,29 +107,6 @@ class NodeStatus:
     log_bytes: int
     pending_bytes: int
     boot: int
-
-
-Submitted = tuple[Operation, Callable[[OperationOutcome], Any]]
-"""An operation, and the callback for its outcome."""
-
-
-def submitted_size(operation: Operation) -> int:
-    """The most space that an operation can take in the log."""
-    return len(operation.command) + 96
-
-
-def in_batches(
-    submitted: Sequence[Submitted], limits: NodeLimits, weight: Callable[[bytes], int]
-) -> Iterator[Sequence[Submitted]]:
-    """Divide submitted operations into entries, in order."""
-    first = size = count = 0
-    for number, (operation, _) in enumerate(submitted):
-        grown = size + len(operation.command) + 24
-        if number > first and (count >= limits.batch_operations or grown > limits.batch_bytes):
-            yield submitted[first:number]
-            first, grown, count = number, len(operation.command) + 24, 0
-        size, count = grown, count + weight(operation.command)
-    yield submitted[first:]
 
 
 REPEATS_FROM_ENTRIES = 16

@@ -3,7 +3,7 @@
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from shardkv.raftlog.node import TimedEvent
+from shardkv.raftlog.timed_event import TimedEvent
 
 
 async def test_it_wakes_at_its_time_and_at_each_earlier_one(autojump_clock: MockClock) -> None:

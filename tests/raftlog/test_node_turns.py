@@ -33,10 +33,11 @@ from shardkv.raftlog.messages import (
     StateHash,
     TransferNow,
 )
-from shardkv.raftlog.node import GATHER_S, REPEATS_FROM_ENTRIES, StorageStalled, in_batches
+from shardkv.raftlog.node import GATHER_S, REPEATS_FROM_ENTRIES, StorageStalled
 from shardkv.raftlog.node_time import ALARM_AGAIN_MS
 from shardkv.raftlog.rsm import BACKGROUND_S, BACKLOG_S, REPEATS_KEPT, Repeats
 from shardkv.raftlog.storage import index_key, read_clock
+from shardkv.raftlog.submissions import in_batches
 from shardkv.raftlog.types import LEVEL, LogId, Member, Mode, Shortage
 from tests.raftlog.lone_core import entry
 from tests.raftlog.lone_node import LoneNode, commands
