@@ -19,6 +19,7 @@ from typing import Any
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import dumps, loads, pack_membership, unpack_membership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, SnapshotReply, TransferNow
+from shardkv.raftlog.refusals import NO_MAJORITY
 from shardkv.raftlog.state import (
     LOST_PROBE,
     CoreState,
@@ -31,17 +32,7 @@ from shardkv.raftlog.state import (
     SentAppend,
     quorum_value,
 )
-from shardkv.raftlog.types import (
-    MAX_ENTRY_BYTES,
-    NO_MAJORITY,
-    Entry,
-    EntryKind,
-    LogId,
-    Member,
-    Membership,
-    PeerId,
-    Proposal,
-)
+from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, LogId, Member, Membership, PeerId, Proposal
 
 # --- the beginning of a term -----------------------------------------------------------------------------------------
 

@@ -28,19 +28,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from shardkv.raftlog import features, leadership
+from shardkv.raftlog.refusals import NEEDS_UPGRADE, TOO_FEW
 from shardkv.raftlog.state import CoreState, Leader, Progress
-from shardkv.raftlog.types import (
-    GIVEN_UP,
-    MAX_VOTERS,
-    NEEDS_UPGRADE,
-    TOO_FEW,
-    Addition,
-    LogId,
-    Member,
-    Membership,
-    PeerId,
-    ReplacementRefused,
-)
+from shardkv.raftlog.types import GIVEN_UP, MAX_VOTERS, Addition, LogId, Member, Membership, PeerId, ReplacementRefused
 
 NOT_NOW = ReplacementRefused("the leader or the membership has just changed: try again in a moment")
 NEEDS_NEWER = "the group admits each disk of this learner separately: use a newer program"

@@ -65,18 +65,10 @@ import trio
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.refusals import NO_MAJORITY
 from shardkv.raftlog.state import CoreState, Leader
 from shardkv.raftlog.storage import EMPTY, CorruptLog, append_entries, bootstrap_entry, write_base, write_hard
-from shardkv.raftlog.types import (
-    NO_MAJORITY,
-    ZERO,
-    HardState,
-    LogId,
-    Membership,
-    Mode,
-    PeerId,
-    ReplacementRefused,
-)
+from shardkv.raftlog.types import ZERO, HardState, LogId, Membership, Mode, PeerId, ReplacementRefused
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
 

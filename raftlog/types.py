@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
-from shardkv.raftlog import features
+from shardkv.raftlog.refusals import NO_MAJORITY as NO_MAJORITY  # earlier releases had it here
 
 PeerId = int
 """The number of a peer in its group, counted from 0. It is not an address."""
@@ -262,16 +262,8 @@ class ReplacementRefused:
     later: bool = True
 
 
-NEEDS_UPGRADE = f"a group changes its members from level {features.MEMBER_CHANGES} on: run `shardkv upgrade` first"
-
 REPAIRED = "repaired: "
 """How the name of a repair begins in a journal. It is on disk."""
-
-TOO_FEW = "no majority"
-"""In each refusal of a change of members for which too few peers work."""
-NO_MAJORITY = f"{TOO_FEW} without peer"
-"""In a refusal: the other peers are too few, so it is useless to ask again. The reply to PEER_REPLACE has only the text,
-so these words are a part of the protocol."""
 
 
 class RaftRole(IntEnum):

@@ -26,7 +26,8 @@ from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, u
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.types import DISK_ID_BITS, NEEDS_UPGRADE, LogId, Membership
+from shardkv.raftlog.refusals import NEEDS_UPGRADE
+from shardkv.raftlog.types import DISK_ID_BITS, LogId, Membership
 from shardkv.replies import code_in, reason_in, reply_array
 from shardkv.store.engine import CannotOpen
 

@@ -6,8 +6,9 @@ import pytest
 
 from shardkv.raftlog import features, member_rules
 from shardkv.raftlog.member_rules import NEEDS_NEWER, NOT_NOW
+from shardkv.raftlog.refusals import NEEDS_UPGRADE
 from shardkv.raftlog.state import ReadDone
-from shardkv.raftlog.types import GIVEN_UP, LEVEL, MAX_VOTERS, NEAR, NEEDS_UPGRADE, Addition, LogId, Member, Membership
+from shardkv.raftlog.types import GIVEN_UP, LEVEL, MAX_VOTERS, NEAR, Addition, LogId, Member, Membership
 from tests.raftlog.core_disk import membership_of
 from tests.raftlog.lone_core import Lone, needed_incarnation
 

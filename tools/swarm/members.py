@@ -19,8 +19,9 @@ from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.messages import Envelope, RequestVote
+from shardkv.raftlog.refusals import TOO_FEW
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.types import TOO_FEW, Membership
+from shardkv.raftlog.types import Membership
 from shardkv.replies import code_in, reason_in
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE

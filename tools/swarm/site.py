@@ -21,8 +21,9 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.places import peer_name
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import unpack_log_id
+from shardkv.raftlog.refusals import TOO_FEW
 from shardkv.raftlog.storage import SlotReadTxn, read_slot
-from shardkv.raftlog.types import LEVEL, TOO_FEW, Member, Membership
+from shardkv.raftlog.types import LEVEL, Member, Membership
 from shardkv.replies import code_in, reason_in
 from shardkv.store.engine import CannotOpen
 from shardkv.store.memory_engine import MemoryEngine

@@ -18,7 +18,8 @@ from shardkv.places import peer_name
 from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.member_rules import added_elsewhere
-from shardkv.raftlog.types import NEEDS_UPGRADE, LogId
+from shardkv.raftlog.refusals import NEEDS_UPGRADE
+from shardkv.raftlog.types import LogId
 from shardkv.tools.cluster.errors import ClusterError, Tell, WrongCall, if_interrupted
 from shardkv.tools.cluster.remote.health import STILL_COUNTS, GroupHealth
 from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses

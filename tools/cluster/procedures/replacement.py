@@ -31,7 +31,8 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.raftlog.types import NO_MAJORITY, LogId
+from shardkv.raftlog.refusals import NO_MAJORITY
+from shardkv.raftlog.types import LogId
 from shardkv.shell import command
 from shardkv.store.directory import has_owner, make_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
