@@ -1,4 +1,8 @@
-"""What our own state machines offer beyond `StateMachine`. Those of users need none of it."""
+"""This module defines three optional additions to `StateMachine`, which only shardkv's own state machines have.
+
+A user's machine needs none of them. It may have a private member with one of these names for its own purposes, so the
+hooks are used only if a machine has all three.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +12,34 @@ from shardkv.store.engine import ReadTxn
 
 
 class Hooks(Protocol):
-    """A machine has all three, or none of them is used."""
+    """This protocol lists what shardkv's own state machines offer to the Raft layer, beyond `StateMachine`."""
 
     _alarm_checks_time: bool
-    """The command of `alarm` does nothing before its time, so a leader may propose it earlier."""
+    """This is true if the command that `alarm` returns does nothing before its time, so a leader may propose it earlier."""
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
-        """Whether a level has a command. If not, it has no scope, as in the programs of that level."""
+        """Return whether `command` exists at this feature level. If not, it is applied without a client's session, as the
+        programs of that level do."""
 
     def _state_replaced(self) -> None:
-        """A snapshot was installed."""
+        """Tell the machine that a snapshot has replaced its tables, so that it drops what it has kept in memory."""
+
+
+_NAMES = ("_alarm_checks_time", "_knows", "_state_replaced")
 
 
 def hooks_of(machine: object) -> Hooks | None:
-    """The machine, if it has the hooks."""
+    """Return the machine if it has all three hooks, and None otherwise.
+
+    Raises `TypeError` if one of shardkv's own classes has only some of them. A hook is then misspelled, and ignoring the
+    others would change how entries are applied.
+    """
     hooks = cast("Hooks", machine)
-    try:  # `isinstance` is slow with a protocol, and a kvsrv asks for each commit
+    try:  # `isinstance` is slow with a protocol, and a server without a log asks for each commit
         _ = hooks._alarm_checks_time, hooks._knows, hooks._state_replaced
-    except AttributeError:
+    except AttributeError as error:
+        kind = type(machine)
+        if kind.__module__.startswith("shardkv.") and any(hasattr(kind, name) for name in _NAMES):
+            raise TypeError(f"{kind.__name__} has some hooks of a state machine, but not {error.name}") from None
         return None
     return hooks
