@@ -1,4 +1,5 @@
-"""The Raft core: input in, effects out (paper, sections 5 to 8; thesis, chapters 3, 6 and 9).
+"""This module has the Raft core, which takes messages, proposals and the time as input, and returns what must be done
+(paper, sections 5 to 8; thesis, chapters 3, 6 and 9).
 
 A `RaftCore` is one peer's part in its group. It does no I/O, has no clock and never waits. Messages, proposals and
 the time come in as method calls. `take_effects()` returns what is to be done: what to save, to send and to apply. The
@@ -73,7 +74,9 @@ INFINITY = float("inf")
 
 
 class RaftCore:
-    """One peer's part in its group. All methods are synchronous, and one task calls them all.
+    """A `RaftCore` holds the Raft state of one peer and applies Raft's rules to it, without any I/O. Its caller, the node,
+    passes input to its methods, and carries out what `take_effects` returns. All methods are synchronous, and one task
+    calls them all.
 
     `now` is the time in seconds of any monotonic clock. `rng` draws the election timeouts.
     """
@@ -84,7 +87,7 @@ class RaftCore:
     # --- time ----------------------------------------------------------------------------------------------------
 
     def deadline(self) -> float:
-        """When `on_time` must be called at the latest; infinity for never."""
+        """Return the time by which `on_time` must be called next, or infinity if no timer is running."""
         state = self.state
         due = INFINITY
         if state.durability.in_flight_since is not None and not state.stalled:
@@ -108,8 +111,11 @@ class RaftCore:
         return due
 
     def on_time(self, now: float) -> None:
-        """Do what is due. Before this call, process all waiting messages and read the clock again: otherwise a pause
-        of this process would look like a silent leader."""
+        """Act on the timers that have run out by `now`: start an election, send heartbeats, or give up on a slow disk.
+
+        Before this call, process all waiting messages and read the clock again. Otherwise a pause of this process would
+        look like a silent leader.
+        """
         state = self.state
         state.at(now)
         since = state.durability.in_flight_since
@@ -141,8 +147,11 @@ class RaftCore:
                     election.ask_again(state, role, now)
 
     def _hand_over(self, now: float, within_s: float) -> None:
-        """The disk is slow: let the voter with the longest log lead. If there is none with a much faster disk
-        (`within_s`), this peer goes on. The next leader must save a vote first, and then an entry."""
+        """Give up the leadership because this peer's disk is slow, and tell the voter with the longest log to take over.
+
+        That voter must have saved its last entries within `within_s` seconds; if there is none, this peer goes on leading.
+        Its disk has to be much faster, because a new leader must save a vote first, and then an entry.
+        """
         state = self.state
         if (
             isinstance(state.role, Leader)
@@ -163,8 +172,11 @@ class RaftCore:
             state.follow(None, now)
 
     def end_idle(self, now: float) -> bool:
-        """Call this when a client asks who leads, or when a connection to another peer breaks. If the group is idle,
-        the peers do not wait for the next heartbeat to find out whether there is a leader. Returns whether it was."""
+        """Make an idle group check now whether it still has a leader, without waiting for the next of its rare heartbeats.
+        Return whether the group was idle.
+
+        Call this when a client asks who leads, or when a connection to another peer breaks.
+        """
         state = self.state
         role = state.role
         if isinstance(role, Candidate) or now >= role.idle_until:
@@ -177,15 +189,17 @@ class RaftCore:
         return True
 
     def unreachable(self, peer: PeerId, now: float) -> None:
-        """Call this when the connection to a peer broke and a new dial has failed. If that is the leader, the group may
-        replace it without a time-out (`shardkv.raftlog.failover`)."""
+        """Tell the core that the connection to `peer` has broken and that a new attempt to connect has failed. If that peer
+        is the leader, the group may replace it without waiting for a timeout (`shardkv.raftlog.failover`)."""
         self.state.at(now)
         failover.on_unreachable(self.state, peer, now)
 
     def moving(self, peer: PeerId, now: float) -> None:
-        """Call this when a part of a long message to or from a peer has arrived. Heartbeats or their replies wait behind
-        it, so the peer's silence does not count. This only postpones time-outs: it confirms no read, extends no lease and
-        commits nothing."""
+        """Tell the core that a part of a long message to or from `peer` has arrived, so the peer is alive.
+
+        Heartbeats or their replies wait behind such a message, so the peer's silence does not count. This only postpones
+        timeouts: it confirms no read, extends no lease and commits nothing.
+        """
         state = self.state
         role = state.role
         if isinstance(role, Leader) and peer in role.progress:
@@ -211,8 +225,8 @@ class RaftCore:
         self._dispatch(envelope.sender, message, now)
 
     def _term_rule(self, sender: PeerId, message: Message, now: float) -> bool:
-        """The rule before all others (section 5.1): a greater term makes this peer a follower, and an older message
-        has no effect. False if nothing is left to do for this message."""
+        """Compare the message's term with this peer's, before any other rule (section 5.1). A greater term makes this peer
+        a follower, and a message of an older term has no effect. Return whether the message must be processed further."""
         state = self.state
         if message.term > state.term:
             match message:
@@ -305,8 +319,11 @@ class RaftCore:
     # --- clients -------------------------------------------------------------------------------------------------
 
     def propose_many(self, items: Sequence[Proposal], now: float) -> list[LogId | ProposalRefusal]:
-        """Append to the log. A position means only that the leader has the entry. It is committed if exactly this
-        position comes out in `Effects.committed`. A refused proposal certainly has no effect."""
+        """Ask this peer to append the `items` to the log, and return for each its position or why it was refused.
+
+        A position means only that the leader has the entry. The entry is committed if exactly this position later appears
+        in `Effects.committed`. A refused proposal certainly has no effect.
+        """
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -315,11 +332,12 @@ class RaftCore:
         return leadership.propose(state, state.role, items, now)
 
     def proposal_room_bytes(self) -> int:
-        """How many bytes a leader accepts now. There will be more room when entries are committed."""
+        """Return how many more bytes of proposals a leader accepts now. There will be more room when entries are committed."""
         return leadership.proposal_room_bytes(self.state)
 
     def read(self, token: Any, now: float) -> None:
-        """Ask for a linearizable read. A later `take_effects()` returns exactly one `ReadDone` with this token."""
+        """Ask for permission to do a linearizable read. A later `take_effects()` returns exactly one `ReadDone` with this
+        `token`. It says whether the read may be answered."""
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -329,7 +347,8 @@ class RaftCore:
             state.reads_done.append(ReadDone(token, False))
 
     def may_read_early(self) -> bool:
-        """Whether a read may be made now and answered later, when its heartbeat round is confirmed.
+        """Return whether a value may be read from the state now, to be sent to the client later, when a majority has
+        confirmed by heartbeats that this peer still leads.
 
         It may if this peer has applied all entries that it knows to be committed, the first one of its term among
         them. If a majority then confirms that it still leads, nobody else can have committed anything before now.
@@ -339,14 +358,17 @@ class RaftCore:
         return isinstance(role, Leader) and role.term_start <= state.commit == state.applied
 
     def lease_until(self) -> float:
-        """A read by lease is valid if the clock is below this value *after* the read was made. Minus infinity if
-        there is no lease. Only a peer with `uses_lease` may read by it."""
+        """Return the time until which no other peer can become leader, or minus infinity if this peer has no such lease.
+
+        A read needs no round of heartbeats if the clock is still below this time *after* the value was read. Only a peer
+        with `uses_lease` may read in this way.
+        """
         role = self.state.role
         return leadership.lease_until(self.state, role) if isinstance(role, Leader) else -INFINITY
 
     def set_no_space(self, alarm: bool) -> None:
-        """Tell whether this peer's disk or map is nearly full. The peer still accepts entries. A leader hands over to
-        a peer that has space."""
+        """Tell the core whether this peer's disk, or the size limit of its database, is nearly full. The peer still accepts
+        entries. A leader hands over to a peer that has space."""
         if alarm != self.state.no_space:
             self.state.no_space = alarm
             self.state.note("no space" if alarm else "space again")
@@ -354,14 +376,15 @@ class RaftCore:
                 leadership.hand_over_for_space(self.state, self.state.role, self.state.now)
 
     def short_of_space(self) -> bool:
-        """Writes that need space must be refused: this peer is short of space, or leads a group in which no majority
-        has enough."""
+        """Return whether writes that need space must be refused: this peer is short of disk space, or it leads a group in
+        which no majority has enough."""
         role = self.state.role
         return leadership.short_of_space(self.state, role) if isinstance(role, Leader) else self.state.no_space
 
     def transfer(self, to: PeerId, now: float) -> bool:
-        """Make `to` the next leader as soon as it has the whole log. Proposals are refused meanwhile, for
-        election_max_s at most. False if this peer does not lead, or if `to` is not another voter."""
+        """Begin to hand the leadership to the peer `to`, which takes over as soon as it has the whole log. Proposals are
+        refused meanwhile, for `election_max_s` at most. Return False if this peer does not lead, or if `to` is not another
+        voter."""
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -372,8 +395,11 @@ class RaftCore:
         return True
 
     def replace_member(self, peer: PeerId, incarnation: int, time_ms: int, now: float) -> LogId | ReplacementRefused:
-        """Append a membership with a new incarnation for a voter whose disk was lost. Returns the position, or why
-        not. The change is safe when it is committed (see `shardkv.raftlog.membership`)."""
+        """Propose that the voter `peer`, whose disk was lost, continues with a new disk that has the number `incarnation`.
+
+        Return the position of the membership entry, or why it was refused. The change is safe only when that entry is
+        committed (see `shardkv.raftlog.membership`). `time_ms` is the group's time, for the entry.
+        """
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -387,8 +413,9 @@ class RaftCore:
         return outcome if isinstance(outcome, LogId) else ReplacementRefused(f"not taken: {outcome.name.lower()}")
 
     def propose_level(self, level: int, time_ms: int, now: float) -> None:
-        """Append the membership with a higher level (see `shardkv.raftlog.levels`). Does nothing if the log has that
-        level, or if it cannot be done now."""
+        """Propose to raise the group's feature level to `level`, by appending a membership entry (see
+        `shardkv.raftlog.levels`). This does nothing if the log has that level already, or if this peer cannot change the
+        membership now."""
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -404,7 +431,8 @@ class RaftCore:
     # --- the disk ------------------------------------------------------------------------------------------------
 
     def saved(self, ticket: int, now: float) -> None:
-        """The save is durable."""
+        """Tell the core that the save with this `ticket` is durable on disk. Messages that have waited for it may now
+        leave, and a leader may commit its entries."""
         state = self.state
         state.at(now)
         # A slow disk does not mean that the leader is silent.
@@ -415,7 +443,8 @@ class RaftCore:
             leadership.maybe_commit(state, state.role)
 
     def save_waits(self, now: float) -> None:
-        """The save has not begun, because the disk has no space for it. So far it is neither slow nor stalled."""
+        """Tell the core that the pending save has not begun, because the disk has no space for it. The time up to `now`
+        then does not count towards a slow or stalled disk."""
         self.state.at(now)
         if self.state.durability.in_flight_since is not None:
             self.state.durability.in_flight_since = now
@@ -431,8 +460,8 @@ class RaftCore:
                     leadership.become_leader(state, now)
 
     def _maybe_recovered(self) -> None:
-        """A recovering peer counts again when its log has everything that it may have acknowledged, durable and
-        committed.
+        """Let a peer that has lost entries vote again, if its log now has everything that it may have acknowledged before,
+        durable and committed.
 
         A leader of a later term than `recover_to` was elected without this peer, or before it lost its entries. So it
         has everything that was committed with this peer's help. The peer may have voted in the present term and
@@ -448,8 +477,8 @@ class RaftCore:
             state.note("recovered")
 
     def formed(self, now: float) -> None:
-        """A new peer becomes a voter. It has promised nothing before, and its first promise waits until this is
-        saved."""
+        """Turn a new peer into a voter, after all other members have confirmed that the group is new. The peer has sent no
+        vote or acknowledgement before, and its first one waits until this change is saved."""
         state = self.state
         assert state.mode is Mode.FORMING, f"only a new peer can be formed, not a {state.mode.name.lower()} one"
         state.mode = Mode.VOTER
@@ -460,17 +489,20 @@ class RaftCore:
             rollback.go_back(state)
 
     def storage_failed(self) -> None:
-        """The disk failed or hangs: do not lead, campaign or vote any more. The node exits."""
+        """Tell the core that the disk has failed or hangs. The peer stops leading, campaigning and voting, and the node
+        then exits."""
         self.state.stalled = True
         if not isinstance(self.state.role, Follower):
             self.state.follow(None, self.state.now)
 
     def save_again(self) -> None:
-        """Save the hard state although it has not changed."""
+        """Request another save of the term and the vote although they have not changed, to overwrite a damaged copy on
+        disk."""
         self.state.durability.hard_changed()
 
     def applied(self, index: int) -> None:
-        """The state machine has applied all entries up to `index`."""
+        """Tell the core that the state machine has applied all entries up to `index`. Reads that have waited for them are
+        then answered."""
         state = self.state
         assert state.applied <= index <= state.delivered, (
             f"applied {index}: had {state.applied}, delivered {state.delivered}"
@@ -480,24 +512,32 @@ class RaftCore:
             leadership.answer_reads(state, state.role)
 
     def compacted(self, to: LogId, first_stored: int | None = None) -> None:
-        """The log on disk begins after `to` now. `to` is at or below the durable applied position. Older entries from
-        `first_stored` on stay on disk for peers that are behind; by default none stay."""
+        """Tell the core that the log was compacted, and now begins after the position `to`, which is at or below the
+        durable applied position.
+
+        Older entries from the index `first_stored` on stay on disk for peers that are behind; by default none stay.
+        """
         assert to.index <= self.state.applied, f"compact at {to}, applied {self.state.applied}"
         self.state.log.compact(to)
         self.state.first_stored = to.index + 1 if first_stored is None else first_stored
 
     def keep_from(self, now: float) -> int:
-        """The first entry that a peer still needs which is behind and was heard lately. If no peer is behind, this is
-        the index after the last entry."""
+        """Return the index of the oldest entry that compaction should keep, because a peer that is behind and was heard
+        lately still needs it. If no peer is behind, this is the index after the last entry."""
         return leadership.keep_from(self.state, now)
 
     def deleting_below(self, first: int) -> None:
-        """Old entries below `first` are about to be deleted from the disk."""
+        """Tell the core that the entries below the index `first` are about to be deleted from the disk, so that it no
+        longer asks to read them for other peers."""
         self.state.first_stored = max(self.state.first_stored, first)
 
     def entries_read(self, wanted: EntriesWanted, prev: LogId, entries: tuple[Entry, ...], now: float) -> None:
-        """The answer to `Effects.entries_wanted`: the entries from `wanted.first` on, and the position before them.
-        Without `entries` they are no longer on the disk, or are damaged."""
+        """Give the core the old entries that it has asked for in `Effects.entries_wanted`, so that it can send them to a
+        peer that is behind.
+
+        `entries` begin at `wanted.first`, and `prev` is the position before them. `entries` is empty if they are no longer
+        on the disk, or are damaged.
+        """
         state = self.state
         state.at(now)
         if isinstance(state.role, Leader):
@@ -506,38 +546,44 @@ class RaftCore:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def snapshot_began(self, peer: PeerId, at: int) -> None:
-        """The node has begun to send a snapshot of index `at` to `peer`."""
+        """Tell the core that the node has begun to send `peer` a snapshot of the state at index `at`."""
         role = self.state.role
         if isinstance(role, Leader) and peer in role.progress:
             role.progress[peer].snapshot_at = at
 
     def snapshot_ended(self, peer: PeerId) -> None:
-        """The transfer to `peer` has failed. It begins again when the peer is heard."""
+        """Tell the core that sending a snapshot to `peer` has failed. The core asks for a new attempt when it next hears
+        from the peer."""
         role = self.state.role
         if isinstance(role, Leader) and peer in role.progress and role.progress[peer].send_mode is SendMode.SNAPSHOT:
             role.progress[peer].probe(role.progress[peer].match + 1)
             role.progress[peer].probe_sent = LOST_PROBE
 
     def may_drop_state(self, peer: PeerId, at: int, now: float) -> bool:
-        """Whether `peer` may delete its state to make room for a snapshot. Only a leader can allow it."""
+        """Return whether `peer` may delete its state to make room for a snapshot at index `at`. Only a leader can allow
+        this, and only if a majority has the state without that peer."""
         role = self.state.role
         return isinstance(role, Leader) and leadership.may_drop_state(self.state, role, peer, at, now)
 
     def drop_state(self) -> bool:
-        """See `follower.drop_state`. The node then empties state/."""
+        """Ask whether this follower can give up its state now, to make room for a snapshot. If the result is true, the core
+        considers the state gone, and the node must empty state/."""
         return follower.drop_state(self.state)
 
     def begin_install(self, at: LogId) -> bool:
-        """See `follower.begin_install`. The node then writes the steps 0 to 2 of the installation and calls
+        """Ask whether to install a completely received snapshot of position `at` (see `follower.begin_install`). If the
+        result is true, the node writes steps 0 to 2 of the installation (`shardkv.raftlog.storage`), and then calls
         `installed`."""
         return follower.begin_install(self.state, at)
 
     def installed(self, at: LogId, membership: Membership) -> None:
-        """The snapshot at `at` is durable, and so is the log's new base."""
+        """Tell the core that the snapshot of position `at` is installed and durable, and that the log on disk now begins
+        after it. `membership` is the group's membership at that position."""
         follower.finish_install(self.state, at, membership)
 
     def acknowledge_snapshot(self, to: PeerId, reply: SnapshotReply) -> None:
-        """Reply to a chunk of a snapshot. That a snapshot is installed is a promise."""
+        """Send the reply to a chunk of a snapshot to the peer `to`. A reply that says that the snapshot is installed is
+        held back until that is durable, because the leader relies on it."""
         if reply.installed:
             self.state.promise(to, reply, reply.snapshot[1].index)
         else:
@@ -546,8 +592,8 @@ class RaftCore:
     # --- effects -------------------------------------------------------------------------------------------------
 
     def take_effects(self) -> Effects:
-        """What the node must do now. Call it until it returns nothing. More input may come before the effects are
-        done."""
+        """Return what the node must do now: what to save, send and apply. Call this until it returns `NOTHING`. More input
+        may be given before the effects have been carried out."""
         state = self.state
         if isinstance(state.role, Leader):
             if state.role.queued:

@@ -1,4 +1,5 @@
-"""Elections: who may ask for votes, and who gets them (sections 5.2 and 5.4.1; thesis, 6.2 and 9.6).
+"""This module has the rules of elections: who may ask for votes, and who gets them (sections 5.2 and 5.4.1; thesis, 6.2 and
+9.6).
 
 A peer that has heard no leader for a while first asks whether it could win (a *pre-vote*). Only if a majority says
 yes, it begins a new term and asks for votes.
@@ -20,8 +21,11 @@ from shardkv.raftlog.types import PeerId
 
 
 def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool = False) -> bool:
-    """Ask for votes, or for pre-votes. True if this peer has already won: it is the only voter, and this was the
-    pre-vote."""
+    """Start an election. With `pre`, only ask the voters whether this peer could win (a pre-vote); otherwise begin a new
+    term and ask for their votes. `transfer` says that the leader has asked this peer to take over.
+
+    Return True if this peer has won already, which happens only in a pre-vote in which it is the only voter.
+    """
     candidate = Candidate(pre, transfer, ask_due=now + state.config.heartbeat_s)
     if pre:
         state.reset_election_timer(now)
@@ -57,7 +61,7 @@ def _cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
 
 
 def _ask(state: CoreState, candidate: Candidate) -> None:
-    """Ask every voter that has not answered."""
+    """Send the candidate's request for a vote, or a pre-vote, to every voter that has not answered yet."""
     if candidate.pre:
         request = RequestVote(state.term + 1, state.log.last, pre=True)
     else:
@@ -72,8 +76,8 @@ def _ask(state: CoreState, candidate: Candidate) -> None:
 
 
 def ask_again(state: CoreState, candidate: Candidate, now: float) -> None:
-    """Ask the silent voters again. The first requests leave only when the candidate's own vote is durable, so do not
-    repeat them before."""
+    """Repeat the candidate's request to the voters that have not answered. The first requests leave only when the
+    candidate's own vote is durable, so nothing is repeated before that."""
     candidate.ask_due = now + state.config.heartbeat_s
     if state.me in candidate.votes:
         state.mark("vote asked for again")
@@ -81,7 +85,7 @@ def ask_again(state: CoreState, candidate: Candidate, now: float) -> None:
 
 
 def won(state: CoreState) -> bool:
-    """A majority has voted for this peer."""
+    """Return whether a majority of the voters has voted for this peer, which must be a candidate."""
     role = state.role
     assert isinstance(role, Candidate)
     granted = sum(role.votes.get(m.id, False) for m in state.membership.voters)
@@ -89,7 +93,7 @@ def won(state: CoreState) -> bool:
 
 
 def lost(state: CoreState) -> bool:
-    """So many voters have refused that no majority is left."""
+    """Return whether so many voters have refused this candidate that it can no longer get a majority."""
     role = state.role
     assert isinstance(role, Candidate)
     refused = sum(not role.votes.get(m.id, True) for m in state.membership.voters)
@@ -97,15 +101,18 @@ def lost(state: CoreState) -> bool:
 
 
 def sticky(state: CoreState, now: float) -> bool:
-    """This peer leads, or has heard a leader a short time ago. Then it helps nobody to replace this leader. A greater
-    term is no reason to do so: the leader's lease depends on this rule. A lost leader has no lease
-    (`shardkv.raftlog.failover`)."""
+    """Return whether this peer must refuse its vote because it leads, or has heard a leader a short time ago.
+
+    Such a peer helps nobody to replace that leader, even in a greater term, because the leader's lease depends on this
+    rule. The exception is a leader whose process is known to have died, which has no lease (`shardkv.raftlog.failover`).
+    """
     heard = now - state.leader_heard < state.config.election_min_s and not state.loss.lost
     return isinstance(state.role, Leader) or heard
 
 
 def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
-    """Grant or refuse a vote. A real request is of the present term or older, because of the rule in `RaftCore.step`."""
+    """Answer a candidate's request for a vote or a pre-vote: grant it or refuse it. A request for a real vote never has a
+    newer term than this peer here, because `RaftCore.step` has already moved the peer into that term."""
     up_to_date = message.last >= state.log.last
     role = state.role
     if message.pre and isinstance(role, Follower) and now < role.idle_until:
@@ -151,8 +158,12 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
 
 
 def _give_way(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
-    """This peer grants a pre-vote. After a lost leader, two turns may overlap (`shardkv.raftlog.failover`). If both peers
-    won their pre-votes they could split the vote, so the one that was to be later withdraws."""
+    """Let the candidate `sender` go first, when this peer grants it a pre-vote.
+
+    After a leader has died, the followers campaign one after another, and two attempts may overlap
+    (`shardkv.raftlog.failover`). If both won their pre-votes they could split the vote. So this peer withdraws its own
+    pre-vote if it was meant to go later.
+    """
     state.loss.gives_way_until = now + state.config.heartbeat_s
     role = state.role
     is_later = (state.log.last, -state.me) < (message.last, -sender)
@@ -162,7 +173,7 @@ def _give_way(state: CoreState, sender: PeerId, message: RequestVote, now: float
 
 
 def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: float) -> bool:
-    """Count the reply. True if this peer has won by it."""
+    """Count a voter's reply to this peer's request for a vote or a pre-vote. Return True if this peer has won with it."""
     role = state.role
     if message.granted and not message.pre and message.term == state.term:
         own_ms = state.guess_ms()

@@ -1,4 +1,4 @@
-"""What a follower does with its leader's messages (sections 5.3 and 7).
+"""This module has the rules for what a follower does with its leader's messages (sections 5.3 and 7).
 
 It appends the leader's entries, follows its commit index and installs its snapshots.
 
@@ -15,8 +15,12 @@ from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId
 
 
 def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
-    """The leader of this term was heard: follow it, and restart the election timer. In an idle group, the timer starts
-    when the leader's silence is over."""
+    """Record that a message from the leader of this term has arrived: follow that leader, and restart the election timer.
+    Return this peer's follower role.
+
+    The leader of an idle group announces that it will be silent for `silence_s` seconds. The timer then starts after that
+    silence.
+    """
     state.follow(leader, now)
     role = state.role
     assert isinstance(role, Follower)
@@ -29,10 +33,12 @@ def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -
 
 
 def end_idle(state: CoreState, role: Follower, now: float) -> None:
-    """Perhaps the leader of this idle group has gone, or somebody needs it: do not wait for the end of its silence. Ask
-    it for a heartbeat, and start an election if none comes. As in a busy group, that is when it has been silent since
-    the last heartbeat was due. But never earlier than `election_min_s` after it was heard, because its lease depends on
-    that."""
+    """Make the follower of an idle group check on its leader now, because the leader may have gone or somebody needs it.
+
+    The follower asks for a heartbeat, and starts an election if none comes. The election timeout counts from one heartbeat
+    interval ago, as it would in a busy group. But the election never starts earlier than `election_min_s` after the leader
+    was last heard, because the leader's lease depends on that.
+    """
     role.idle_until, role.asked_until = now, now + state.config.heartbeat_s / 2
     state.reset_election_timer(max(now - state.config.heartbeat_s, state.leader_heard))
     if role.leader is not None:
@@ -40,7 +46,8 @@ def end_idle(state: CoreState, role: Follower, now: float) -> None:
 
 
 def well_formed(message: AppendEntries) -> bool:
-    """The entries follow `prev` without a gap, terms never fall, and no term is greater than the sender's."""
+    """Return whether the entries of a message are consistent: they follow `prev` without a gap, their terms never decrease,
+    and no term is greater than the sender's."""
     last = message.prev
     for entry in message.entries:
         if entry.id.index != last.index + 1 or not last.term <= entry.id.term <= message.term:
@@ -50,7 +57,8 @@ def well_formed(message: AppendEntries) -> bool:
 
 
 def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, now: float) -> None:
-    """Append what is new. Entries are removed only if a term differs, so a delayed message removes nothing."""
+    """Handle entries from the leader: append the new ones if they continue this peer's log, and otherwise refuse them.
+    Entries are removed only if a term differs, so a delayed message removes nothing."""
     role = hear(state, sender, now)
     if state.installing is not None:
         return
@@ -110,8 +118,9 @@ def _refuse(state: CoreState, sender: PeerId, message: AppendEntries, hint: int,
 
 
 def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: float) -> None:
-    """Reply at once, without a new promise (rule 4). The leader's commit index is not beyond what this peer has
-    acknowledged.
+    """Handle the leader's heartbeat: take over its commit index, and reply at once. The reply confirms only what is durable
+    already, so it need not wait for the disk (rule 4 of `shardkv.raftlog.core`). The commit index in a heartbeat is never
+    beyond what this peer has acknowledged.
 
     While the present term is not durable, the reply confirms no entry. After a crash this peer could be back in an
     older term and accept other entries there. The leader would then announce commits for entries that this peer no
@@ -145,8 +154,11 @@ def _answer(state: CoreState, leader: PeerId, role: Follower, context: int) -> N
 
 
 def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, now: float) -> None:
-    """The node collects the chunks. The core learns that the leader is alive, and that the snapshot's last entry is
-    committed. If our log has that entry, the node then sees that it needs no snapshot."""
+    """Handle one chunk of the leader's snapshot, and pass it on to the node, which collects the chunks.
+
+    The core learns that the leader is alive, and that the snapshot's last entry is committed. If this peer's log has that
+    entry, the node then sees that it needs no snapshot.
+    """
     hear(state, sender, now)
     if state.forked:  # it may be the last peer that has some acknowledged writes
         return
@@ -157,11 +169,12 @@ def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, 
 
 
 def begin_install(state: CoreState, at: LogId) -> bool:
-    """The node has received a whole snapshot, and asks whether to install it. Until `finish_install`, appends are
-    dropped and only the hard state is saved.
+    """Decide whether to install a snapshot of position `at`, which the node has received completely. If so, return True;
+    until `finish_install`, new entries are then dropped and only the term and vote (the hard state) are saved.
 
-    False if the snapshot brings nothing new. False also while the present term is not durable (rule 5); the leader
-    then sends the snapshot again. A peer without a state accepts any snapshot from which its log goes on.
+    Return False if the snapshot brings nothing new, or while the present term is not durable (rule 5 of
+    `shardkv.raftlog.core`); the leader then sends the snapshot again. A peer that has lost its state accepts any snapshot
+    from which its log goes on.
     """
     needed = at.index > state.commit or (state.needs_snapshot and at.index >= state.applied)
     if not needed or not state.durability.hard_durable or isinstance(state.role, Leader):
@@ -175,8 +188,8 @@ def begin_install(state: CoreState, at: LogId) -> bool:
 
 
 def drop_state(state: CoreState) -> bool:
-    """Delete the state to make room for a snapshot. From now on this peer has its log but no state. False if it
-    cannot be done now."""
+    """Mark this follower's state as deleted, to make room on the disk for a snapshot. From now on the peer has its log but
+    no state. Return False, and change nothing, if the peer is not a follower or is installing a snapshot."""
     if state.installing is not None or not isinstance(state.role, Follower):
         return False
     state.needs_snapshot = True
@@ -185,7 +198,8 @@ def drop_state(state: CoreState) -> bool:
 
 
 def finish_install(state: CoreState, at: LogId, membership: Membership) -> None:
-    """The snapshot and the log's new base are durable."""
+    """Update the core's state after the snapshot of position `at` has become durable: the log now begins after `at`, and
+    everything up to there counts as committed and applied."""
     assert state.installing == at, f"installing {state.installing}, not {at}"
     state.installing = None
     if state.log.term_at(at.index) not in (None, at.term):

@@ -1,4 +1,4 @@
-"""Which disk of a member may speak for it.
+"""This module decides which disk of a member may speak for it, after the member's disk has been replaced.
 
 A member keeps its number when its disk is replaced. The leader appends an entry E that gives the member a higher
 *incarnation*, and the new disk is made when E is committed (`shardkv.raftlog.membership`). The old disk may still come
@@ -31,16 +31,19 @@ from shardkv.raftlog.types import Membership, PeerId
 
 
 class Sender(NamedTuple):
-    """What a peer says about itself when it connects."""
+    """This is what a peer says about itself when it connects to another: its id, and the incarnation (number) of its disk."""
 
     id: PeerId
     incarnation: int
     yields: bool = False
-    """Its program does not campaign with a disk whose log names a later incarnation of the same member."""
+    """This is true if the sender's program never campaigns with a disk that its own log shows to be replaced. Programs
+    before 0.9.0 do not promise that."""
 
 
 def refusal(committed: Membership, latest: Membership, sender: Sender, *, request: bool, first: int = 0) -> str:
-    """Return why a peer takes no requests (`messages.Request`), or no replies, from `sender`; "" if it does.
+    """Return why a peer must ignore the messages of `sender`, or "" if it may take them. It ignores a removed member, and a
+    member's old disk after a replacement. `request` says whether the question is about requests (`messages.Request`) or
+    about replies.
 
     `committed` is the receiver's membership at its commit index, and `latest` the last one in its log. If it has no log
     yet, it goes by `first`, the lowest incarnation that its settings allow. A higher incarnation than the expected one is

@@ -1,4 +1,5 @@
-"""What a leader does: it replicates its log, commits entries, answers reads and hands over (sections 5.3, 5.4 and 8).
+"""This module has the rules for a leader: it replicates its log, commits entries, answers reads and hands over (sections
+5.3, 5.4 and 8).
 
 The functions change the `Leader` role and the core's state. The sections are in the order in which a leader needs
 them: the beginning of a term, proposals, sending entries, replies and commit, heartbeats, reads, handing over. The
@@ -38,7 +39,8 @@ from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, LogId, Memb
 
 
 def become_leader(state: CoreState, now: float) -> None:
-    """Begin the term with an empty entry. Older entries are committed together with it, never alone (section 5.4.2)."""
+    """Make this peer the leader, and begin its term with an empty entry. Older entries are committed together with that
+    entry, never alone (section 5.4.2)."""
     leader = Leader(state.log.last.index + 1, now, {}, now + state.config.heartbeat_s)
     state.role = leader
     state.terms_without_leader = 0
@@ -49,13 +51,13 @@ def become_leader(state: CoreState, now: float) -> None:
 
 
 def append_empty(state: CoreState, leader: Leader) -> LogId:
-    """Append an entry without a command."""
+    """Append an entry without a command to the leader's log, and return its position."""
     return _append(state, leader, [Proposal(dumps([state.me, state.boot]), 0, EntryKind.NOOP)])[0]
 
 
 def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
-    """Keep a `Progress` for each other member of the present membership. A peer that replaces a lost one starts at
-    the beginning, and does not count before it says so."""
+    """Make the leader track exactly the other members of the present membership, with a `Progress` for each. A peer that
+    replaces a lost one gets a fresh `Progress`, and does not count for a majority until it reports that it has recovered."""
     peers = state.peers()
     for peer in peers:
         incarnation = state.membership.incarnation_of(peer) or 0
@@ -72,20 +74,21 @@ def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
 
 
 class ProposalRefusal(IntEnum):
-    """Why a proposal was not appended. It certainly has no effect."""
+    """This says why a proposal was not appended to the log. A refused proposal certainly has no effect."""
 
     NOT_LEADER = 1
     TRANSFERRING = 2
-    """The leader is handing over."""
+    """The leader takes no proposals, because it is handing its leadership to another peer."""
     TOO_LARGE = 3
     BUSY = 4
-    """There are too many uncommitted bytes. Try again later."""
+    """The log has too many bytes that are not committed yet. Try again later."""
 
 
 def propose(
     state: CoreState, leader: Leader, proposals: Sequence[Proposal], now: float
 ) -> list[LogId | ProposalRefusal]:
-    """Append the proposals that fit, in order. The result has a position or a refusal for each."""
+    """Append to the leader's log, in order, each proposal for which there is room. Return a position or a refusal for each
+    proposal."""
     outcomes: list[LogId | ProposalRefusal] = []
     room = proposal_room_bytes(state)
     for proposal in proposals:
@@ -105,7 +108,8 @@ def propose(
 
 
 def proposal_room_bytes(state: CoreState) -> int:
-    """How many bytes may be proposed now. If all entries are committed, one entry of any size is allowed."""
+    """Return how many bytes may be proposed now without exceeding the limit on uncommitted bytes. If all entries are
+    committed, one entry of any permitted size is allowed."""
     uncommitted = state.log.bytes_between(state.commit, state.log.last.index)
     most = state.config.uncommitted_bytes_max
     return most - uncommitted if uncommitted else max(most, MAX_ENTRY_BYTES)
@@ -180,8 +184,8 @@ def _may_send(state: CoreState, progress: Progress) -> bool:
 
 
 def _send_older(state: CoreState, peer: PeerId, progress: Progress) -> None:
-    """The peer's next entry is no longer in memory. Read it from the disk, or send a snapshot if it is not there
-    either."""
+    """Serve a follower whose next entry is no longer in memory: ask the node to read the entries from the disk, or to send
+    a snapshot if they are not there either."""
     if progress.next > state.sendable_after:
         progress.reading = True
         state.entries_wanted.append(EntriesWanted(peer, progress.next))
@@ -197,8 +201,8 @@ def _send_older(state: CoreState, peer: PeerId, progress: Progress) -> None:
 def on_entries_read(
     state: CoreState, leader: Leader, wanted: EntriesWanted, prev: LogId, entries: tuple[Entry, ...], now: float
 ) -> None:
-    """Send the entries that were read from the disk, unless the peer no longer needs them. If nothing could be read,
-    try again when the peer is heard."""
+    """Send a follower the old entries that the node has read from the disk for it, unless it no longer needs them. If
+    nothing could be read, try again when the follower is next heard."""
     progress = leader.progress.get(wanted.peer)
     if progress is None or not progress.reading:
         return
@@ -216,8 +220,12 @@ def on_entries_read(
 
 
 def keep_from(state: CoreState, now: float) -> int:
-    """See `RaftCore.keep_from`. A leader knows which peers are behind, and tells its followers. A new leader uses
-    what the last one told it about peers that it has not heard yet."""
+    """Return the index of the oldest entry that a peer which is behind still needs, or the index after the last entry if no
+    peer is behind.
+
+    A leader knows which peers are behind, and tells its followers in its heartbeats. For peers that it has not heard yet, a
+    new leader uses what the last leader told it.
+    """
     nobody = state.log.last.index + 1
     role = state.role
     if not isinstance(role, Leader):
@@ -236,7 +244,8 @@ def keep_from(state: CoreState, now: float) -> int:
 
 
 def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: AppendReply, now: float) -> None:
-    """Update the peer's progress. After a refusal, look further back, one term at a time."""
+    """Handle a follower's reply to entries. If it has stored them, record that and perhaps commit them. If it has refused
+    them, look further back for the point where the two logs agree, one term at a time."""
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -258,8 +267,8 @@ def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: A
 
 
 def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message: HeartbeatReply, now: float) -> None:
-    """Update the peer's progress, and find out whether an append or its reply was lost. An append that has arrived
-    and waits for the peer's disk is not sent again, however long that takes."""
+    """Handle a follower's reply to a heartbeat: record how far its log is, and find out whether an append or its reply was
+    lost. An append that has arrived and waits for the follower's disk is not sent again, however long that takes."""
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -281,7 +290,8 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
 
 
 def on_snapshot_reply(state: CoreState, leader: Leader, sender: PeerId, message: SnapshotReply, now: float) -> None:
-    """The node sends the snapshot. Here, an installed one counts as acknowledged entries."""
+    """Handle a follower's reply to a chunk of a snapshot. If the follower has installed the snapshot, that counts as an
+    acknowledgement of all entries in it. Sending the chunks is the node's job."""
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -307,12 +317,16 @@ def _heard(state: CoreState, leader: Leader, progress: Progress, context: int, c
 
 
 MEASURED_BYTES = 16 << 10
-"""Fewer bytes under way say nothing about a link."""
+"""The speed of a link is measured only while more than this many bytes are in flight, because fewer say nothing about it."""
 
 
 def _time_link(progress: Progress, received: int, now: float) -> None:
-    """The log has arrived at the peer up to `received`. Only the first news of an append counts: the reply to a heartbeat
-    does not wait for the peer's disk, and a slow disk needs a large window."""
+    """Measure the speed of the link to a follower, which has now received the log up to the index `received`. The result
+    adjusts how many bytes may be in flight to it (its window).
+
+    Only the first report of an append's arrival counts. That may be the reply to a heartbeat, which does not wait for the
+    follower's disk: a slow disk needs a large window, and must not look like a slow link.
+    """
     if progress.inflight_bytes <= MEASURED_BYTES:
         return
     if arrived := [one for one in progress.inflight if progress.timed < one.last <= received]:
@@ -322,7 +336,7 @@ def _time_link(progress: Progress, received: int, now: float) -> None:
 
 
 def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -> None:
-    """The peer has the log durably up to `match`."""
+    """Record that a follower has the log on its disk up to the index `match`, and commit what a majority now has."""
     assert match <= state.log.last.index, f"a peer holds {match}, we {state.log.last}"
     if progress.send_mode is SendMode.SNAPSHOT and match < state.sendable_after:
         return  # a reply to an append from before the snapshot
@@ -355,8 +369,8 @@ def maybe_commit(state: CoreState, leader: Leader) -> None:
 
 
 def on_heartbeat_time(state: CoreState, leader: Leader, now: float) -> None:
-    """Send the regular heartbeats. In an idle group, the leader only looks whether all peers have answered the last
-    one, and then is silent for `idle_heartbeat_s`."""
+    """Send the regular heartbeats when the leader's timer is due. In an idle group, the leader only checks whether all
+    peers have answered the last heartbeat, and then stays silent for `idle_heartbeat_s`."""
     idle = _is_idle(state, leader, now)
     if idle and now < leader.idle_until:
         leader.next_heartbeat = leader.idle_until
@@ -375,8 +389,9 @@ def on_heartbeat_time(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
-    """Nothing has happened for a while, every peer has everything and has answered the last heartbeat, and nobody has a
-    problem. (While one peer is down, a group is not idle.)"""
+    """Return whether the group is idle, so that heartbeats can be rare: nothing has happened for a while, every peer has
+    the whole log and has answered the last heartbeat, and no peer has a problem. While one peer is down, a group is not
+    idle."""
     if now - max(leader.busy_at, leader.since) < state.config.idle_after_s:
         return False
     last = state.log.last.index
@@ -390,8 +405,8 @@ def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
 
 
 def end_idle(state: CoreState, leader: Leader) -> None:
-    """Something happens: send heartbeats at the usual times again. Peers that have answered one of the last two count
-    as heard until now, because nobody has asked them since."""
+    """Record that the group is busy, and return to the usual interval of heartbeats if it was idle. Peers that have
+    answered one of the last two heartbeats count as heard just now, because nobody has asked them since."""
     now = leader.busy_at = state.now
     if now < leader.idle_until:
         leader.idle_until = now
@@ -409,7 +424,8 @@ def broadcast(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Progress]], context: int) -> None:
-    """The commit index in a heartbeat is never beyond what the peer has acknowledged."""
+    """Send a heartbeat of the round numbered `context` to each of these peers. The commit index in a heartbeat is never
+    beyond what its receiver has acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
     no_lease = not state.uses_lease and state.committed_level >= features.FAST_FAILOVER
     for peer, progress in to:
@@ -419,7 +435,11 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
 
 
 def _is_needed(state: CoreState, peer: PeerId) -> bool:
-    """See `Heartbeat.needed`. A learner may be a voter by the time it gets this, and a change may still be truncated."""
+    """Return whether the group has no majority without `peer`, because it has at most two voters (see `Heartbeat.needed`).
+
+    The peer counts as a voter here, because a learner may be one by the time it gets the heartbeat. The voters of the
+    committed membership count too, because a later change may still be truncated.
+    """
     members = state.membership
     if len(members.voters) > 2 or members.level < features.NEEDED_PEERS:
         return False
@@ -427,7 +447,8 @@ def _is_needed(state: CoreState, peer: PeerId) -> bool:
 
 
 def new_context(leader: Leader, now: float) -> int:
-    """The number of a new heartbeat round, which is sent now."""
+    """Begin a new round of heartbeats, remember that it is sent `now`, and return its number. Replies repeat this number
+    (the *context*), so the leader knows which round they confirm."""
     leader.context += 1
     leader.context_sent[leader.context] = now
     oldest = min([p.context for p in leader.progress.values()], default=leader.context)
@@ -438,13 +459,13 @@ def new_context(leader: Leader, now: float) -> int:
 
 
 WIDE_ROUNDS = 8
-"""After a read that had to ask all peers in the end, so many further reads ask all at once. On a slow or lossy
-network most reads would have to."""
+"""A read usually asks only a bare majority to confirm the leader. After a read that had to ask all peers in the end, this
+many further rounds ask all peers at once. On a slow or lossy network most reads would have to."""
 
 
 def hedge(state: CoreState, leader: Leader, now: float) -> None:
-    """Ask all peers, if those that were asked first do not confirm a read in time, or if an append is not committed
-    in time. The replies show which appends were lost."""
+    """Send an extra heartbeat to all peers, if those that were asked first have not confirmed a read in time, or if an
+    append is not committed in time. The replies also show which appends were lost."""
     read_late = now >= leader.read_due(state.config.read_hedge_s)
     append_late = now >= leader.ask_due and state.commit < state.log.last.index
     if now >= leader.ask_due:
@@ -457,8 +478,8 @@ def hedge(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
-    """Whether this peer has heard a majority within `election_max_s`, itself included. The silence of an idle group does
-    not count, nor that of a peer to which bytes are moving."""
+    """Return whether this leader has heard a majority, itself included, within `election_max_s`. The silence of an idle
+    group does not count against it, nor does that of a peer with which a long message is being exchanged."""
     members, longest_s = state.log.membership, state.config.election_max_s
     heard = int(state.me in members.voting)
     for peer, progress in leader.progress.items():
@@ -469,10 +490,12 @@ def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
 
 
 def lease_until(state: CoreState, leader: Leader) -> float:
-    """Until this time nobody else can have been elected. The lease counts from the time when a heartbeat was *sent*
-    that a majority has confirmed. There is no lease before the term's first entry is applied, because only then the
-    state has everything that earlier leaders acknowledged. There is none after TransferNow was sent in this term
-    either."""
+    """Return the time until which no other peer can have been elected, or minus infinity if this leader has no lease.
+
+    The lease counts from the time when the leader *sent* a heartbeat that a majority has confirmed. There is no lease
+    before the term's first entry is applied, because only then does the state have everything that earlier leaders
+    acknowledged. There is also none after this leader has told another peer to take over (`TransferNow`) in this term.
+    """
     if leader.transfer_sent or state.applied < leader.term_start:
         return float("-inf")
     sent = [(peer, p.lease_from) for peer, p in leader.progress.items() if p.counts]
@@ -484,7 +507,8 @@ def lease_until(state: CoreState, leader: Leader) -> float:
 
 
 def read(state: CoreState, leader: Leader, token: Any) -> None:
-    """Queue a read. It is refused if too many wait, or if this peer has no state."""
+    """Queue a linearizable read, identified by `token`, for the next round of heartbeats. It is refused if too many reads
+    wait, or if this peer has lost its state and waits for a snapshot."""
     if state.needs_snapshot or leader.waiting_reads() >= state.config.reads_max:
         state.mark("reads refused")
         state.reads_done.append(ReadDone(token, False))
@@ -494,7 +518,8 @@ def read(state: CoreState, leader: Leader, token: Any) -> None:
 
 
 def begin_round(state: CoreState, leader: Leader, now: float) -> None:
-    """Send one heartbeat round for all queued reads. The term's first entry must be committed before."""
+    """Send one round of heartbeats that confirms this peer's leadership for all queued reads. Nothing is sent until the
+    term's first entry is committed, or while too many rounds are unanswered."""
     if not leader.queued or state.commit < leader.term_start:
         return
     if len(leader.rounds) >= state.config.read_rounds_max:
@@ -511,8 +536,8 @@ def begin_round(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _enough_voters(state: CoreState, leader: Leader, now: float) -> list[tuple[PeerId, Progress]] | None:
-    """Just enough voters for a majority together with this one: those that were heard last. None if not enough were
-    heard lately."""
+    """Choose the voters to ask for the confirmation of a read: just enough for a majority together with this peer, and
+    those that were heard most recently. Return None if too few were heard lately."""
     since = now - 2 * state.config.heartbeat_s
     membership = state.membership
     wanted = membership.quorum - membership.is_voter(state.me)
@@ -522,7 +547,8 @@ def _enough_voters(state: CoreState, leader: Leader, now: float) -> list[tuple[P
 
 
 def confirm_reads(state: CoreState, leader: Leader) -> None:
-    """Rounds that a majority has answered are confirmed."""
+    """Mark the rounds of heartbeats that a majority has answered as confirmed, and answer the reads that have waited for
+    them."""
     if not leader.rounds:
         return
     seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts]
@@ -533,7 +559,8 @@ def confirm_reads(state: CoreState, leader: Leader) -> None:
 
 
 def answer_reads(state: CoreState, leader: Leader) -> None:
-    """Answer the reads of confirmed rounds, if the state machine has applied enough."""
+    """Release the reads of confirmed rounds, as soon as the state machine has applied all entries that were committed when
+    their round began."""
     while leader.confirmed and leader.confirmed[0].index <= state.applied:
         state.reads_done.extend(ReadDone(token, True) for token in leader.confirmed.popleft().tokens)
 
@@ -542,8 +569,8 @@ def answer_reads(state: CoreState, leader: Leader) -> None:
 
 
 def begin_transfer(state: CoreState, leader: Leader, to: PeerId, now: float) -> None:
-    """Make `to` the next leader as soon as it has the whole log. Proposals are refused meanwhile, for election_max_s
-    at most."""
+    """Begin to hand the leadership to the peer `to`, which takes over as soon as it has the whole log. Proposals are
+    refused meanwhile, for `election_max_s` at most."""
     end_idle(state, leader)
     leader.transfer_to = to
     leader.transfer_asked = False
@@ -562,9 +589,13 @@ def _maybe_transfer(state: CoreState, leader: Leader) -> None:
 
 
 def best_successor(state: CoreState, leader: Leader, within_s: float) -> PeerId | None:
-    """The voter with the longest durable log. It must have more than this peer, and must have saved its last append
-    within `within_s`. A peer that is short of space would hand back, and one without a state refuses to lead. None if
-    there is no such voter."""
+    """Choose the voter to which a leader with a slow disk should hand over: the one with the longest durable log. Return
+    None if no voter qualifies.
+
+    The voter must have more durable entries than this peer, and must have saved its last append within `within_s` seconds.
+    A voter that is short of space is skipped if this peer has space, because it would hand back. One that has lost its
+    state is skipped, because it refuses to lead.
+    """
     able = [(peer, p) for peer, p in _other_voters(state, leader) if not p.needs_snapshot and p.took_s <= within_s]
     others = [(-p.match, peer) for peer, p in able if not p.no_space or state.no_space]
     most, peer = min(others, default=(0, state.me))
@@ -572,12 +603,12 @@ def best_successor(state: CoreState, leader: Leader, within_s: float) -> PeerId 
 
 
 TRANSFER_PAUSE = 5
-"""After a failed transfer, a leader that is short of space waits this long, in longest election timeouts."""
+"""After a failed handover, a leader that is short of space waits this many times `election_max_s` before it tries again."""
 
 
 def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
-    """If this peer is short of space, hand over to a voter that can take writes. A transfer also delays deletes, so
-    wait for a while after a failed one."""
+    """If this leader is short of disk space, hand the leadership to a voter that can take writes. A handover also delays
+    deletes, so the leader waits for a while after a failed one."""
     if not state.no_space or _needs_a_short_voter(state, leader):
         return
     if leader.transfer_to is not None or now < leader.transfer_until + TRANSFER_PAUSE * state.config.election_max_s:
@@ -594,8 +625,12 @@ def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
-    """A peer without a state leads only if nobody else could win, because it alone had the end of the log. Hand over
-    as soon as a peer with a state can take over. Until then there are no writes and no reads."""
+    """If this leader has lost its state and waits for a snapshot, hand the leadership to a voter that has a state, as soon
+    as there is one.
+
+    Such a peer leads only if nobody else could win, because it alone had the end of the log. Until it has handed over, the
+    group serves no writes and no reads.
+    """
     if not state.needs_snapshot or leader.transfer_to is not None:
         return
     since = now - 2 * state.config.heartbeat_s
@@ -606,13 +641,14 @@ def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def short_of_space(state: CoreState, leader: Leader) -> bool:
-    """Writes that need space must be refused: this peer is short of space, or no majority can do without a peer that is.
-    This does not count during a transfer, because the next leader may have space."""
+    """Return whether the leader must refuse writes that need space: it is short of disk space itself, or every majority
+    includes a peer that is. During a handover the result is False, because the next leader may have space."""
     return leader.transfer_to is None and (state.no_space or _needs_a_short_voter(state, leader))
 
 
 def _needs_a_short_voter(state: CoreState, leader: Leader) -> bool:
-    """A voter is short of space, and those that have room and take entries are no majority."""
+    """Return whether every majority must include a voter that is short of disk space: there is such a voter, and the voters
+    that have room and take entries are too few."""
     if not state.no_space and not any(
         p.no_space and peer in state.membership.voting for peer, p in leader.progress.items()
     ):
@@ -625,9 +661,11 @@ def _needs_a_short_voter(state: CoreState, leader: Leader) -> bool:
 
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
-    """Whether `peer` may delete its state for a snapshot up to `at`. Not counting `peer`, a majority must have a state
-    and all entries up to `at`, and must have been heard lately. A new leader waits, because it counts all peers as heard
-    at first."""
+    """Return whether `peer` may delete its state to make room for a snapshot up to the index `at`.
+
+    Not counting `peer`, a majority must have a state and all entries up to `at`, and must have been heard lately. A new
+    leader says no for a while, because at first it counts all peers as heard.
+    """
     if now - leader.since <= state.config.election_max_s:
         return False
     others = [p for other, p in _other_voters(state, leader) if other != peer and p.match >= at]
@@ -643,12 +681,14 @@ def _other_voters(state: CoreState, leader: Leader) -> list[tuple[PeerId, Progre
 
 
 def may_change_membership(state: CoreState, leader: Leader) -> bool:
-    """One change at a time, and none before an entry of this term is committed."""
+    """Return whether the leader may append a new membership now. The previous change must be committed, and so must an
+    entry of the leader's own term."""
     return state.commit >= max(leader.term_start, state.log.membership_since)
 
 
 def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnation: int, now: float) -> str:
-    """Why the leader does not accept a replacement for `peer` now; "" if it does."""
+    """Return why the leader does not accept now that `peer` gets a new disk with the number `incarnation`, or "" if it
+    accepts."""
     membership = state.membership
     known = membership.incarnation_of(peer)
     if known is None or not membership.is_voter(peer):
@@ -670,11 +710,12 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
 
 
 def with_incarnation(membership: Membership, peer: PeerId, incarnation: int) -> Membership:
-    """The membership with another incarnation of one voter."""
+    """Return a copy of the membership in which the voter `peer` has this incarnation (disk number)."""
     voters = tuple(Member(m.id, incarnation) if m.id == peer else m for m in membership.voters)
     return replace(membership, voters=voters)
 
 
 def membership_proposal(membership: Membership, time_ms: int) -> Proposal:
-    """The proposal for an entry that sets this membership."""
+    """Return the proposal for a log entry that makes this the group's membership. `time_ms` is the group's time, for the
+    entry."""
     return Proposal(dumps(pack_membership(membership)), time_ms, EntryKind.MEMBERSHIP)

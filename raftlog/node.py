@@ -1,16 +1,18 @@
-"""The node: the only place where clock, disk and network meet the Raft core.
+"""This module has the node, which runs one peer. It is the only place where clock, disk and network meet the Raft core.
 
-Input is queued and processed in *turns*. A turn is synchronous: it steps the messages that have come, proposes what
-clients have submitted as few entries, starts a heartbeat round for new reads, and lets time pass. Then it carries out
-the core's effects until there are none. `Node` runs the turns, `shardkv.raftlog.reads` answers the reads, and `TimedEvent`
-wakes the node.
+Input is queued and processed in *turns*. A turn is synchronous: it gives the core the messages that have come, proposes
+what clients have submitted as few entries, starts a heartbeat round for new reads, and lets time pass. Then it carries out
+the core's effects until there are none.
 
-**The rule of this module**: a turn never waits, except for a commit that a fast disk does at once (`_carry_out_all`).
-Time passes only when all waiting messages are processed. Otherwise a pause of this process would look like a silent
-leader.
+`Node` runs the turns, and a `TimedEvent` wakes it. It holds an object for each side job: `shardkv.raftlog.reads` answers
+the reads, `shardkv.raftlog.node_time` keeps the group's time, `shardkv.raftlog.node_snapshots` handles snapshots, and
+`shardkv.raftlog.rsm` applies entries and compacts the log.
 
-A leader applies and replies before it commits new entries, because clients wait for that. A follower commits first,
-because the leader waits for its acknowledgement. While small entries follow each other, it applies several at once
+**The rule of this module**: a turn never waits, except for a commit that a fast disk does at once (`_carry_out_all`). Time
+passes only when all waiting messages are processed. Otherwise a pause of this process would look like a silent leader.
+
+A leader applies and replies before it commits new entries, because clients wait for that. A follower commits first, because
+the leader waits for its acknowledgement. While small entries follow each other, it applies several at once
 (`GATHER_BYTES`).
 """
 
@@ -84,7 +86,8 @@ from shardkv.store.failpoints import durable_step
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """A node at one moment. Positions are indexes unless they are LogIds."""
+    """This describes a node at one moment: its role, its term and how far its log has got. A position in the log is given
+    as an index, unless its type is `LogId`."""
 
     role: RaftRole
     mode: Mode
@@ -100,9 +103,10 @@ class NodeStatus:
     stable: int
     base: LogId
     log_from: int
-    """The first entry that this peer can still send to another one. It may be below the base."""
+    """This is the index of the oldest entry that this peer can still send to another one. It may be below `base`, because
+    compacted entries stay on disk while another peer needs them."""
     snapshots: int
-    """How many snapshots the peer has installed since its start."""
+    """This counts the snapshots that the peer has received and installed since its start."""
     membership: Membership
     log_bytes: int
     pending_bytes: int
@@ -110,14 +114,16 @@ class NodeStatus:
 
 
 REPEATS_FROM_ENTRIES = 16
-"""While so many entries wait, a leader looks for repeated operations. A group that keeps up saves that work."""
+"""While at least this many proposed entries wait to be applied, a leader checks whether a new operation is a client's retry
+of a waiting one. A group that keeps up saves that work."""
 
 PASS_ON_AGAIN_S = 60.0
-"""A peer that has handed over because its state/ is slow does not do so again for this long."""
+"""A leader that has handed over because writing its state/ is slow does not do so again for this many seconds."""
 
 GATHER_BYTES, GATHER_S = 8 << 10, 0.1
-"""A follower that has just saved entries lets so many bytes of committed ones wait, at most for so long. Nobody waits for
-them, and an entry that is applied alone, with the processor's caches cold, takes several times as long."""
+"""A follower that has just saved entries delays applying committed ones, until they have `GATHER_BYTES` bytes or `GATHER_S`
+seconds have passed. No client waits for them, and an entry that is applied alone, with the processor's caches cold, takes
+several times as long."""
 
 
 T = TypeVar("T")
@@ -126,14 +132,16 @@ LAST = durable_step("last", "the last lines of a stopping peer's journal")
 
 
 class StorageStalled(StoreError):
-    """A save took longer than `storage_stall_s`."""
+    """This error ends a peer whose write to its log has taken longer than `storage_stall_s`."""
 
     WORDS = "a save took longer than"
-    """`shardkv chaos` looks for these in the last words of a peer."""
+    """The error's text begins with these words. `shardkv chaos` looks for them in the last output of a peer that has
+    exited."""
 
 
 def _check_levels(message: Message) -> None:
-    """Raise `UnknownLevel` if the message brings something that this program must not store."""
+    """Raise `UnknownLevel` if the message brings an entry or a snapshot of a feature level that this program does not
+    support, and therefore must not store."""
     if type(message) is AppendEntries:
         for entry in message.entries:
             check_level(entry)
@@ -142,7 +150,8 @@ def _check_levels(message: Message) -> None:
 
 
 class Node:
-    """One peer of one group: its core, its log, its state machine and its network.
+    """A `Node` runs one peer of one Raft group. It feeds messages, operations and the time to the Raft core, and carries
+    out what the core asks for on the log, the state machine and the network. Each pass of its loop is called a *turn*.
 
     `clock` is any monotonic clock in seconds that also counts suspended time. `wall_ms` is the wall time, which may
     be wrong. `fatal(exception)` is called once if the peer must exit. It may not return.
@@ -150,13 +159,16 @@ class Node:
 
     _gather_bytes = GATHER_BYTES
     _gather_until: float | None = None
-    """The backlog waits for more entries until then (`GATHER_BYTES`). None if it does not."""
+    """A follower delays applying its committed entries until this time, to apply several at once (see `GATHER_BYTES`). It
+    is None if nothing is being delayed."""
     _has_saved = False
-    """This turn has begun a save."""
+    """This is true if the present turn of the loop has begun a write to the log."""
     _passed_on = (0, float("-inf"), 0)
-    """In which term, when and to whom this peer last tried to hand over because of its state/."""
+    """This records the last attempt to hand over the leadership because writing state/ is slow: its term, its time, and the
+    chosen peer."""
     on_fork: Callable[[str], Any] | None = None
-    """Called when this peer first sees that writes may be lost (`CoreState.forked`)."""
+    """If set, this is called with a description when this peer first sees that its log and the leader's contradict each
+    other in committed entries, so that writes may be lost (`CoreState.forked`)."""
 
     def __init__(
         self,
@@ -203,9 +215,10 @@ class Node:
         self._alarm = TimedEvent()
         self._ring: Callable[[], Any] = self._alarm.ring
         self._in_turn = False
-        """A turn is under way, or begins at once."""
+        """This is true while a turn of the loop is running or is about to begin, so that the node need not be woken."""
         self.failure: Exception | None = None
-        """The exception of a turn. No turn follows it, and nothing is flushed any more."""
+        """This is the exception that a turn of the loop has raised, or None. After one, no turn follows, and nothing is
+        written to state/ any more."""
         self._stopping = False
         self._nursery: trio.Nursery | None = None
         self._role: tuple[int, PeerId | None] = (0, None)
@@ -215,40 +228,45 @@ class Node:
 
     @property
     def view(self) -> ReadTxn:
-        """See `ReplicatedStateMachine.view`."""
+        """Return a read-only view of this peer's present state, which may lag behind the leader's. The view is valid until
+        the next `await`."""
         return self.rsm.view
 
     @property
     def lease_reads(self) -> bool:
-        """Whether it answers reads by its lease when it leads. This cannot change: its followers rely on it."""
+        """Return whether this peer, when it leads, answers reads on the strength of its lease, without asking a majority.
+        The setting cannot change, because its followers rely on it."""
         return self.core.state.uses_lease
 
     def is_leader(self) -> bool:
-        """This peer leads, as far as it knows."""
+        """Return whether this peer believes that it is the leader. A newer leader may exist without its knowledge."""
         return isinstance(self.core.state.role, Leader)
 
     def leader(self) -> PeerId | None:
-        """The leader, as far as this peer knows. Whoever asks needs one, so an idle group finds out whether it has
-        one."""
+        """Return the id of the peer that this one believes to be the leader, or None. The caller evidently needs a leader,
+        so the call also makes an idle group check that it still has one."""
         self._end_idle()
         return self.core.state.leader
 
     def _end_idle(self) -> None:
-        """See `RaftCore.end_idle`."""
+        """If the group is idle and its heartbeats are rare, make it check now that it still has a leader."""
         if self.core.end_idle(self.clock()):
             self._ring()
 
     def _unreachable(self, peer: PeerId) -> None:
-        """See `RaftCore.unreachable`."""
+        """Tell the core that the transport has lost its connection to `peer` and could not connect again. If that peer is
+        the leader, an election may begin without a timeout."""
         self.core.unreachable(peer, self.clock())
         self._ring()
 
     def _moving(self, peer: PeerId) -> None:
-        """See `RaftCore.moving`."""
+        """Tell the core that a part of a long message to or from `peer` has arrived, so that the peer does not count as
+        silent."""
         self.core.moving(peer, self.clock())
 
     async def role_change(self) -> None:
-        """See `ReplicatedStateMachine.role_change`."""
+        """Wait until this peer's role, its term or its leader changes. To miss no change, read them first, with no `await`
+        before this call."""
         await self._role_changed.wait()
 
     def _look_at_role(self) -> None:
@@ -260,8 +278,8 @@ class Node:
             self._role_changed = trio.Event()
 
     def deliver(self, envelopes: Sequence[Envelope]) -> None:
-        """Messages from the network. Messages from removed peers are dropped. So are new entries while too many wait
-        to be applied; the leader sends them again."""
+        """Queue messages from the network for the next turn of the loop. Messages from removed peers are dropped. New
+        entries are also dropped while too many wait to be applied; the leader sends them again."""
         membership = self.core.state.committed_membership
         for envelope in envelopes:
             if not membership.has_removed(envelope.sender):
@@ -274,12 +292,14 @@ class Node:
         self.wake()
 
     def _keeps_up(self) -> bool:
-        """Gathered entries are no long backlog, even if a pause of this process has made them old."""
+        """Return whether this peer applies entries fast enough to accept new ones. Entries that it delays on purpose (see
+        `GATHER_BYTES`) do not count against it, even if a pause of this process has made them old."""
         return self._gather_until is not None or not self._backlog.is_long()
 
     @property
     def no_space(self) -> bool:
-        """Whether this peer's disk or map is nearly full: whoever watches it says so here."""
+        """Return whether this peer's disk, or the size limit of its database, is nearly full. The code that watches the
+        disk sets this property."""
         return self.core.state.no_space
 
     @no_space.setter
@@ -290,14 +310,17 @@ class Node:
         self._ring()
 
     def replace_member(self, peer: PeerId, incarnation: int) -> LogId | ReplacementRefused:
-        """See `RaftCore.replace_member`; use `shardkv.raftlog.membership.admit_replacement`."""
+        """Propose that the voter `peer` continues with a new disk that has the number `incarnation`. Return the position of
+        the entry, or why it was refused. Use `shardkv.raftlog.membership.admit_replacement`, which also waits for the
+        commit."""
         outcome = self.core.replace_member(peer, incarnation, self.time_ms(), self.clock())
         self._ring()
         return outcome
 
     def change_members(self, change: Callable[[int, float], T]) -> T:
-        """Call a rule of `shardkv.raftlog.member_rules` with the group's time and the clock; use
-        `shardkv.raftlog.member_changes`."""
+        """Run a function that changes the group's members, and return its result. `change` is a rule of
+        `shardkv.raftlog.member_rules`, and gets the group's time in ms and the node's clock. Use
+        `shardkv.raftlog.member_changes`, which also waits for the commit."""
         time_ms, now = self.time_ms(), self.clock()
         self.core.state.at(now)
         outcome = change(time_ms, now)
@@ -305,12 +328,14 @@ class Node:
         return outcome
 
     def propose_level(self, level: int) -> None:
-        """See `RaftCore.propose_level`; use `shardkv.raftlog.levels.GroupLevel`."""
+        """Propose to raise the group's feature level to `level`. Nothing happens if that is not possible now, so callers
+        use `shardkv.raftlog.levels.GroupLevel`."""
         self.core.propose_level(level, self.time_ms(), self.clock())
         self._ring()
 
     def formed(self) -> None:
-        """See `shardkv.raftlog.membership`."""
+        """Let this new peer begin to vote, after all other members have confirmed that the group is new (see
+        `shardkv.raftlog.membership`)."""
         self.core.formed(self.clock())
         self._ring()
 
@@ -320,7 +345,12 @@ class Node:
         self._ring()
 
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
-        """See `ReplicatedStateMachine.submit`."""
+        """Queue an operation, to be proposed in the next turn of the loop. This never blocks.
+
+        `done` is called exactly once with the outcome, perhaps before `submit` returns: for example if this peer does not
+        lead, or its queue is full. Equal operations that have a `client` or are `idempotent` may share one log entry, and
+        then have the same outcome.
+        """
         if not self.is_leader():
             done(NotLeader(self.leader()))
         elif self._stopping:
@@ -342,7 +372,8 @@ class Node:
         self._submitted_bytes += submitted_size(operation)
 
     def start(self, operation: Operation) -> LogId | None:
-        """Propose an operation at once, without a callback. None if this peer does not lead."""
+        """Propose an operation at once, without waiting for its outcome. Return its position in the log, or None if it was
+        refused, for example because this peer does not lead."""
         proposal = Proposal(self._entry_data([operation]), self.time_ms())
         (outcome,) = self.core.propose_many([proposal], self.clock())
         self._ring()
@@ -357,7 +388,12 @@ class Node:
         anywhere: bool = False,
         caller: Caller | None = None,
     ) -> None:
-        """See `ReplicatedStateMachine.when_readable`."""
+        """Call `read(view)` on the state as soon as a linearizable read is possible, and then `done` with its result. If
+        the read is not possible, call only `done`, with the reason.
+
+        With `early`, `read` may run before a majority has confirmed this leader, and its result is kept until then. With
+        `anywhere`, any peer reads its own state, which may be old. If the `caller` has gone, nothing is called.
+        """
         if anywhere:
             self._reads.add_ready(read, done, caller)
             self.wake()
@@ -378,7 +414,7 @@ class Node:
         self.wake()
 
     def status(self) -> NodeStatus:
-        """The node as it is now."""
+        """Return the node's present role, term and log positions."""
         state = self.core.state
         return NodeStatus(
             role=state.role_name,
@@ -405,7 +441,7 @@ class Node:
     # --- the loop ------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until `stop`. If it is cancelled, the caller must close the writers and files."""
+        """Run the node's loop until `stop` is called. If this is cancelled, the caller must close the writers and files."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self.snapshots.receiver.clear_spare_slot()
@@ -413,7 +449,8 @@ class Node:
             nursery.cancel_scope.cancel()
 
     async def _live(self) -> None:
-        """Run one turn after another."""
+        """Run the turns of the node's loop, and sleep while there is no work, until the node stops or a turn raises an
+        exception."""
         assert self._nursery is not None
         self._nursery.start_soon(self._alarm.run)
         while not self._stopping and self.failure is None:
@@ -428,11 +465,13 @@ class Node:
             raise self.failure
 
     def at_once(self, sink: Callable[[Sequence[T]], None], *, alone: bool = False) -> Callable[[Sequence[T]], None]:
-        """Wrap `sink` so that a turn follows each batch at once, in the task that brings it. To wake the node's own
-        task would take as long as the turn. If the turn raises, the node's own task raises the exception. With
-        `alone`, this happens only if nobody else waits: otherwise the batch shares a turn and a commit with others.
+        """Wrap `sink`, a function that gives the node a batch of input, so that the node processes each batch at once, in
+        the calling task. Waking the node's own task would take as long as that turn of the loop.
 
-        No time passes in such a turn. After a pause of this process, messages of the leader may still wait in another
+        If the turn raises, the node's own task raises the exception. With `alone`, the turn happens at once only if no
+        other request waits; otherwise the batch shares a turn and a commit with the others.
+
+        No timer fires in such a turn. After a pause of this process, messages of the leader may still wait in another
         socket.
         """
 
@@ -452,11 +491,12 @@ class Node:
         return and_turn
 
     def _ring_by(self) -> None:
-        """Wake the node when the next turn is due."""
+        """Set the timer that wakes the node when the next turn of its loop is due."""
         self._alarm.by(self._due_at())
 
     def _guarded_turn(self, *, timed: bool = True) -> None:
-        """Run a turn. If it raises, it is the last one: an entry may be half applied, and must not be flushed."""
+        """Run one turn of the loop, and keep any exception in `failure`. Such a turn is the last one, because an entry may
+        be half applied and must not reach the disk. Without `timed`, no timer fires in the turn."""
         try:
             self._turn(timed=timed)
         except Exception as failure:  # noqa: BLE001  # tidy: the node's task raises it
@@ -466,19 +506,20 @@ class Node:
         return trio.current_time() + max(self.due() - self.clock(), 0.0002)
 
     def wake(self) -> None:
-        """Ask for a turn soon."""
+        """Ask the node to run a turn of its loop soon, unless one is running already."""
         if not self._in_turn:
             self._ring()
 
     @property
     def has_work(self) -> bool:
-        """The next turn has something to do."""
+        """Return whether input or committed entries are waiting, so that the next turn of the loop should begin without a
+        sleep."""
         if self._gather_until is None and self._backlog.entries and self._backlog.has_work:
             return True
         return bool(self._inbox or self._reads or self._entries_wanted or (self._submitted and self._fitting(1)))
 
     def due(self) -> float:
-        """When the next turn must begin at the latest, on this node's clock."""
+        """Return the time, on this node's clock, at which the next turn of the loop must begin even if no input arrives."""
         due = self.core.deadline()
         if self._gather_until is not None:
             due = min(due, self._gather_until)
@@ -527,13 +568,17 @@ class Node:
         self._in_turn = False
 
     def is_blocked(self) -> bool:
-        """This peer can take no writes, because too much waits for a flush that takes long."""
+        """Return whether this peer can take no writes, because the effects in memory have reached their limit and writing
+        them to state/ is taking long. A wait for disk space does not count."""
         slow = self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
         return slow and not self.rsm.writer.waits_for_space
 
     def _pass_on(self, now: float) -> None:
-        """Hand over to the voter with the next number. Nobody knows how fast another peer's state/ is, so the lead goes
-        round until it reaches one that can write. If there is none, it stays after one round."""
+        """Hand the leadership to the voter with the next higher id, because this leader is too slow at writing its state/.
+
+        Nobody knows how fast another peer's state/ is, so the leadership goes round until it reaches a peer that can write.
+        If there is none, it stays where it is after one round.
+        """
         state, (term, when, tried) = self.core.state, self._passed_on
         role, again = state.role, term == state.term
         if not isinstance(role, Leader) or role.transfer_to is not None or (not again and now < when + PASS_ON_AGAIN_S):
@@ -545,22 +590,26 @@ class Node:
             self.core.transfer(to, now)
 
     def _successors(self, role: Leader, now: float) -> list[PeerId]:
-        """The other voters that could lead."""
+        """Return the other voters that could take over from this leader: those that were heard lately and are fit to lead."""
         state = self.core.state
         voters = [peer for peer in state.peers() if state.membership.is_voter(peer)]
         return [peer for peer in voters if role.progress[peer].may_lead(now - state.config.election_min_s)]
 
     def _may_gather(self) -> bool:
-        """See `GATHER_BYTES`. A turn without a save applies all, so the next heartbeat does. No sooner would this peer
-        learn that the newest entry is committed."""
+        """Return whether this follower may delay applying its committed entries, to apply more at once later (see
+        `GATHER_BYTES`).
+
+        Only a turn that has saved new entries delays. So the next heartbeat makes the follower apply everything, and it
+        would not learn any sooner that the newest entry is committed.
+        """
         if not self._has_saved or not self._backlog.entries or self.rsm.waiters or self.is_leader():
             return False
         state = self.core.state
         return state.log.bytes_between(state.applied, state.delivered) < self._gather_bytes
 
     def _fitting(self, most: int) -> int:
-        """How many of the first `most` submitted operations may be proposed now. The others wait here. If they were
-        refused, the clients would only send them again."""
+        """Return how many of the first `most` submitted operations may be proposed now, given the room in the log. The
+        others stay in the queue, because clients would only send them again if they were refused."""
         if not self.is_leader():
             return most  # they are refused
         if self._backlog.entries or self._backlog.is_full():
@@ -575,8 +624,8 @@ class Node:
         return most
 
     def _refuse_growing(self) -> None:
-        """While space is short, refuse operations that need more, also those that have waited here. If it is gone, refuse
-        all."""
+        """While disk space is short, refuse the queued operations that would make the state larger, including those that
+        have already waited. If no space is left at all, refuse every operation."""
         if not self.is_leader() or not ((gone := self.is_out_of_space()) or self.core.short_of_space()):
             return
         submitted, self._submitted, self._submitted_bytes = self._submitted, [], 0
@@ -588,8 +637,12 @@ class Node:
                 self._submitted_bytes += submitted_size(operation)
 
     def is_out_of_space(self) -> bool:
-        """This leader can take no operation at all: its reserve is used up, or an entry has long waited for a majority that
-        is short of space. Followers say only that they are short, not whether they can still save."""
+        """Return whether this leader can take no operation at all for lack of disk space, not even a delete.
+
+        That is so if its own reserve of space is used up, or if an entry has long waited for a majority that is short of
+        space. The waiting time is the only sign, because followers report only that they are short, not whether they can
+        still save.
+        """
         if self.log.missing_bytes() or self.rsm.writer.missing_bytes():
             return True
         state = self.core.state
@@ -602,7 +655,8 @@ class Node:
         return 0 < waiting.time_ms < self.time_ms() - 1000 * limit_s
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
-        """The data of an entry that is proposed now. The level may have changed since the operations were submitted."""
+        """Encode these operations as the data of one log entry, in the format of the group's present feature level. The
+        level may have changed since the operations were submitted."""
         if self.core.state.membership.level < features.AUTHORS:
             operations = [Operation(*operation) for operation in operations]  # without their tokens
         return encode_operations(operations)
@@ -628,8 +682,8 @@ class Node:
                 self.rsm.add_waiter(outcome, [op for op, _ in batch], [done for _, done in batch])
 
     def _carry_out_all(self) -> None:
-        """Carry out all effects. Messages leave before the commit that may stop the event loop
-        (`Writer.commit_inline`)."""
+        """Do everything that the core asks for (send, save, apply) until it asks for nothing more. Messages are sent before
+        the commit of the log, because that commit may block the event loop (`Writer.commit_inline`)."""
         while True:
             while (effects := self.core.take_effects()) is not NOTHING:
                 self._carry_out(effects)
@@ -666,7 +720,8 @@ class Node:
         return True
 
     def note(self, name: str) -> None:
-        """Add a line to the journal. It is written with the next save, and causes none."""
+        """Add a line with this text to the peer's journal of events. The line is written with the next save of the log, and
+        does not cause one."""
         self._note([JournalEvent(name, self.core.state.term, None)])
 
     def _note(self, events: Sequence[JournalEvent]) -> None:
@@ -696,8 +751,8 @@ class Node:
         self.wake()
 
     def _read_entries(self) -> None:
-        """Read old entries from the disk for one peer that is behind. Only one read in each turn, because turns must
-        be short."""
+        """Read old entries from the disk for one peer that is behind, and give them to the core. Each turn of the loop does
+        only one such read, because turns must be short."""
         wanted = self._entries_wanted.popleft()
         limits = self.limits
         try:
@@ -713,9 +768,12 @@ class Node:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def compact_to(self, index: int, prepare: bool) -> tuple[bool, int]:
-        """See `Maintenance.compact_to`; also returns the log's last index. A leader whose log ends before `index` appends an
-        empty entry, so the snapshot can be newer than the log of any peer that is down. With `prepare` nothing is
-        compacted, and the result says whether the entry is applied."""
+        """Take one step towards a snapshot that includes the entry `index`, with the log compacted up to it. Return whether
+        that is done, and the index of the log's last entry. Call this again until it is done.
+
+        A leader whose log ends before `index` appends an empty entry, so the snapshot can be newer than the log of any peer
+        that is down. With `prepare` nothing is compacted, and the result says whether the entry is applied.
+        """
         log = self.core.state.log
         if self._stopping or self.failure is not None:
             return False, log.last.index
@@ -726,7 +784,8 @@ class Node:
         return done, log.last.index
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """See `SnapshotHost.journal_with`."""
+        """Take the waiting lines of the peer's journal, followed by a new line `name`. The caller must write them to disk.
+        Once the node is stopping, no lines are returned."""
         if self._stopping:  # the next start knows a clean stop by the last line
             return []
         self.note(name)
@@ -735,11 +794,13 @@ class Node:
 
     @property
     def snapshot_pin(self) -> int | None:
-        """The log after this index must be kept for the peers that are getting a snapshot; None if there is none."""
+        """Return the index after which the log must be kept for the peers that are getting a snapshot, or None if no
+        snapshot is being sent."""
         return self.snapshots.pin
 
     def snapshot_ended(self, peer: PeerId, *, installed: bool) -> None:
-        """A transfer has ended, with or without success."""
+        """Clean up after sending a snapshot to `peer`: compact the entries that were kept for the transfer. If the peer has
+        not `installed` the snapshot, the core will try again."""
         if not installed:
             self.core.snapshot_ended(peer)
         if not self._stopping:
@@ -749,8 +810,8 @@ class Node:
     # --- the end -------------------------------------------------------------------------------------------------
 
     async def hand_over(self) -> bool:
-        """If this peer leads, make the peer with the longest log the leader. True if this peer does not lead
-        afterwards."""
+        """If this peer leads, make the voter with the longest log the leader, and wait a short time for that. Return True
+        if this peer does not lead afterwards."""
         role = self.core.state.role
         if isinstance(role, Leader):
             self._end_idle()
@@ -765,8 +826,8 @@ class Node:
         return not self.is_leader()
 
     async def stop(self) -> None:
-        """Stop in good order: hand over, flush, write the journal, and answer everybody who waits. Then `run`
-        returns."""
+        """Shut the node down cleanly: hand over the leadership, write the applied effects and the journal to disk, and
+        answer every waiting request. Then `run` returns."""
         await self.hand_over()
         self._gather_bytes = 0
         self._ring()
@@ -787,7 +848,8 @@ class Node:
         self.close()
 
     def close(self) -> None:
-        """Answer everybody who waits. If the outcome is not known, the answer is "unknown". Does not use the disk."""
+        """Answer every request that still waits, without using the disk. If an operation may or may not take effect, its
+        answer is `Unknown`."""
         for _, done in self._submitted:
             done(NotTaken("the peer stops"))
         self._submitted.clear()

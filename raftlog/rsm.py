@@ -1,4 +1,4 @@
-"""The replicated state machine: committed entries become state, and the log gets shorter.
+"""This module has the replicated state machine: it applies committed entries to a peer's state, and then shortens the log.
 
 `Rsm` applies committed entries in order and replies to the clients that wait for them. The effects of an entry stay
 in memory at first (`shardkv.store.overlay`). They are written to state/ later, many at a time. A client does not wait
@@ -71,17 +71,18 @@ from shardkv.store.overlay import Layers, Overlay
 FLUSH = durable_step("flush", "applied entries are written to state/")
 
 EVERY = 256
-"""The distance between two positions at which peers compare their states, in entries."""
+"""Peers compare the hashes of their states at each log index that is a multiple of this number."""
 BACKGROUND_ROWS = 1024
-"""The most rows that one step of the machine's background work changes."""
+"""One step of the state machine's background work, such as deleting garbage, changes at most this many rows."""
 
 BAD_ENTRY = dumps([255, "undecodable entry"])
-"""The reply to an entry that cannot be decoded. No version of this program proposes such an entry."""
+"""This is the reply to an entry that cannot be decoded. No version of this program proposes such an entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
-    """The operations of one entry that this peer proposed, and the callback of each."""
+    """This holds the operations of one entry that this peer has proposed in `term`, and for each the callback that waits
+    for its outcome."""
 
     term: int
     operations: Sequence[Operation]
@@ -89,20 +90,27 @@ class Waiter:
 
 
 REPEATS_KEPT = 8
-"""The most requests that wait for one operation. If another one comes, the oldest is told that the outcome is unknown."""
+"""At most this many requests wait for the same operation. If another one comes, the oldest is told that the outcome is
+unknown."""
 REPEATS_BYTES = 8 << 20
-"""The same happens if all repeats together have more bytes than this. Each has its own copy of the command."""
+"""All repeated requests that wait may hold this many bytes together; each has its own copy of the command. Beyond that, a
+new repeat makes the oldest request for its operation end with an unknown outcome."""
 
 
 def _repeat_key(operation: Operation) -> tuple[str, bytes]:
-    """The numbers are text here, because a client could choose many numbers with the same hash."""
+    """Return a dictionary key that is equal for an operation and its repeats. The numbers in it are text, because a client
+    could otherwise choose many numbers with the same hash."""
     return f"{operation.client} {operation.seq} {operation.acked_below} {operation.as_of}", operation.command
 
 
 class Repeats:
-    """Lets the repeats of an operation wait for the copy that is under way, instead of making the log longer. Otherwise
-    a group whose replies come after its clients' time-outs would stay that slow for ever. Only for operations with a
-    session, and for idempotent ones. Other operations are never joined: two equal ones are two writes."""
+    """This lets a client's retry of an operation wait for the copy that is already under way, instead of adding it to the
+    log again.
+
+    Otherwise a group whose replies come after its clients' timeouts would stay that slow for ever. It is used only for
+    operations with a session, and for idempotent ones. Other operations are never joined, because two equal ones are two
+    writes.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[tuple[str, bytes], list[Callable[[OperationOutcome], Any]]] = {}
@@ -111,7 +119,8 @@ class Repeats:
     def expect(
         self, operation: Operation, done: Callable[[OperationOutcome], Any]
     ) -> Callable[[OperationOutcome], Any]:
-        """The operation is under way from now on. Returns the callback to use instead of `done`."""
+        """Register an operation that is about to be proposed, so that its retries can wait for it. Return the callback to
+        use in place of `done`, which passes the outcome to `done` and to all retries."""
         key = _repeat_key(operation)
         self._waiting[key] = [done]
 
@@ -124,7 +133,8 @@ class Repeats:
         return tell_all
 
     def join(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> bool:
-        """Whether the operation is under way. If so, `done` gets its outcome."""
+        """Return whether the same operation is already under way. If so, `done` will be called with its outcome, and the
+        caller must not propose it again."""
         waiting = self._waiting.get(_repeat_key(operation)) if self._waiting else None
         if waiting is None:
             return False
@@ -137,27 +147,32 @@ class Repeats:
 
 
 class Rsm:
-    """A peer's state machine, with its tables in state/. All calls come from the event loop's thread."""
+    """This runs a peer's replicated state machine: it applies committed entries, tells waiting clients the results, and
+    writes the effects to the database state/. All calls come from the event loop's thread."""
 
     def __init__(self, machine: StateMachine, writer: Writer, *, sessions_max: int = SESSIONS_MAX) -> None:
-        """`sessions_max` must be the same on all peers for the whole life of the group. Only simulations change it."""
+        """Open the state of `machine` in the database of `writer`. `sessions_max` limits the number of client sessions; it
+        must be the same on all peers for the whole life of the group, and only simulations change it."""
         self.sessions_max = sessions_max
         self.machine = machine
         self.writer = writer
         self.waiters: dict[int, Waiter] = {}
         self.repeats = Repeats()
         self.flushing: LogId | None = None
-        """The position that the flush under way will make durable; None if there is no flush."""
+        """While effects are being written to state/ (a flush), this is the log position that the write will make durable.
+        Otherwise it is None."""
         self.background_due = True
-        """The machine may have background work to do."""
+        """This is true if the state machine may have background work to do, such as deleting garbage."""
         self.on_state_hash: Callable[[LogId, bytes], None] | None = None
-        """Called with the state's hash at the positions where peers compare their states (see
-        `shardkv.raftlog.integrity`)."""
+        """If set, this is called with a log position and the state's hash there, at the positions where peers compare their
+        states (see `shardkv.raftlog.integrity`)."""
         self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
-        """Called inside the transaction of each flush, on the writer's thread. It gets the state before the flush, the
-        entries applied since, their effects, and the function that writes these, which it must call."""
+        """If set, this hook can keep a record of each write of effects to state/ (a flush). It is called inside the flush's
+        transaction, on the writer's thread. It gets the state before the flush, the entries applied since, their effects,
+        and the function that writes these, which it must call."""
         self.make_room: Callable[[int], None] = lambda size_bytes: None
-        """Called with the size of a snapshot that is offered, to delete recorded flushes if the disk cannot hold both."""
+        """This hook is called with the size of a snapshot that the leader offers. It deletes the records of earlier flushes
+        if the disk cannot hold both."""
         self._open()
 
     def _open(self) -> None:
@@ -174,7 +189,7 @@ class Rsm:
 
     @property
     def view(self) -> ReadTxn:
-        """The current state, with the effects that are still in memory."""
+        """Return a read-only view of the current state, including the effects that are not yet written to disk."""
         return self._settled()
 
     def _settled(self) -> Overlay:
@@ -182,7 +197,7 @@ class Rsm:
         return self.overlay
 
     def state_hash(self) -> bytes:
-        """The hash of the current state."""
+        """Return the hash of the current state, by which peers check that their states are equal."""
         return self.machine.state_hash(self._settled())
 
     # --- applying ------------------------------------------------------------------------------------------------
@@ -190,11 +205,14 @@ class Rsm:
     def add_waiter(
         self, at: LogId, operations: Sequence[Operation], done: Sequence[Callable[[OperationOutcome], Any]]
     ) -> None:
-        """Remember who waits for the entry that was proposed at `at`."""
+        """Remember the operations of the entry that was proposed at position `at`, and the callback of each, so that they
+        get their outcome when an entry is applied there."""
         self.waiters[at.index] = Waiter(at.term, operations, done)
 
     def apply(self, entries: Sequence[Entry], membership_at: Callable[[int], Membership]) -> None:
-        """Apply committed entries in order, and tell those who wait for them. Raises `UnknownLevel`."""
+        """Apply committed entries to the state machine in order, and call the callbacks that wait for them.
+        `membership_at(index)` returns the membership at a log index. Raises `UnknownLevel` if an entry needs a newer
+        program."""
         for entry in entries:
             assert entry.id.index == self.applied.index + 1, f"applying {entry.id} after {self.applied}"
             check_level(entry)
@@ -242,17 +260,19 @@ class Rsm:
 
     @property
     def pending(self) -> bool:
-        """Some effects are not flushed yet, and no flush is under way."""
+        """Return whether applied entries wait to be written to state/ while no such write (flush) is under way."""
         return self.applied != self.flushed and self.flushing is None
 
     def background_step(self) -> bool:
-        """Do one bounded step of the machine's background work. True if there is more to do."""
+        """Do one bounded step of the state machine's background work, such as deleting garbage. Return True if there is
+        more to do."""
         self.background_due = self.machine.background(self._settled(), BACKGROUND_ROWS)
         return self.background_due
 
     def flush(self, on_done: Callable[[], Any]) -> bool:
-        """Start to write the effects in memory, and `applied`, in one transaction. `on_done` is called when it is
-        durable. False if there is nothing to write or a flush is already under way."""
+        """Start to write the effects in memory to state/, in one transaction with the position of the last applied entry.
+        `on_done` is called when that is durable. Return False if there is nothing to write or a flush is already under way.
+        """
         if self.flushing is not None or (self.applied == self.flushed and not self.overlay.size_bytes):
             return False
         write = self._settled().freeze()
@@ -289,8 +309,8 @@ class Rsm:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def reopen(self) -> None:
-        """Read state/ again after a snapshot was installed. Effects in memory and waiters below the snapshot are
-        dropped."""
+        """Read state/ again after a snapshot has replaced it. Effects in memory are dropped, and clients that wait for
+        entries within the snapshot are told that the outcome is unknown."""
         self._settled().close()
         if (hooks := hooks_of(self.machine)) is not None:
             hooks._state_replaced()
@@ -302,17 +322,18 @@ class Rsm:
                 done(Unknown("a snapshot replaced this part of the log"))
 
     def close(self) -> None:
-        """Tell everybody who waits that the outcome is unknown, and close the view."""
+        """Tell every client that waits for an entry that the outcome is unknown, and close the view of the state."""
         self.fail_waiters(0, "the peer stops")
         self.overlay.close()
 
 
 BACKLOG_BYTES, BACKLOG_S = 8 << 20, 1.0
-"""A backlog is long if it is larger than this, or has lasted longer."""
+"""The backlog of committed entries that are not applied yet counts as long if it has more bytes than the first number, or
+has not been empty for more seconds than the second."""
 
 
 class _Node(Protocol):
-    """What `Backlog` and `Maintenance` use of their node."""
+    """This protocol lists the parts of a `Node` that `Backlog` and `Maintenance` use."""
 
     core: RaftCore
     rsm: Rsm
@@ -331,38 +352,43 @@ class _Node(Protocol):
 
 
 class Backlog:
-    """The committed entries of one node that are not applied yet. An entry is always applied as a whole."""
+    """This queue holds the committed entries that a node has not applied yet, and applies as many in each turn of the
+    node's loop as there is time for. An entry is always applied as a whole."""
 
     def __init__(self, node: _Node) -> None:
         self._node = node
         self.entries: deque[Entry] = deque()
         self._since = 0.0
-        """When there was no entry the last time."""
+        """This is the time at which the queue of entries was last empty."""
         self._until: float | None = None
-        """When this turn has applied enough. None before its first entry."""
+        """The present turn of the node's loop stops applying entries at this time. It is None until the turn has begun its
+        first entry."""
 
     def begin_turn(self) -> None:
-        """There is time again."""
+        """Give the backlog a fresh allowance of time for applying entries, at the beginning of a turn of the node's loop."""
         self._until = None
 
     def is_full(self) -> bool:
-        """The effects in memory take too much space."""
+        """Return whether the effects that are applied but not yet written to disk take more memory than the limit allows."""
         return self._node.rsm.overlay.size_bytes > self._node.limits.pending_bytes
 
     @property
     def has_work(self) -> bool:
-        """Entries wait, and not for the end of a flush."""
+        """Return whether an entry can be applied now: one is waiting, and it need not wait for a flush to free memory."""
         return bool(self.entries) and not (self._node.rsm.flushing is not None and self.is_full())
 
     def add(self, committed: Sequence[Entry]) -> None:
-        """More entries are committed."""
+        """Queue newly committed entries, to be applied in order."""
         if not self.entries:
             self._since = self._node.clock()
         self.entries += committed
 
     def is_long(self) -> bool:
-        """Whether a follower must take no more entries. Otherwise its backlog could grow without end. Its log would also
-        look complete, so it could become a leader that serves nothing for long."""
+        """Return whether so many entries wait to be applied, or have waited so long, that a follower must take no new ones.
+
+        Otherwise its backlog could grow without end. Its log would also look complete, so it could become a leader that
+        serves nothing for a long time.
+        """
         node = self._node
         if not self.entries:
             return False
@@ -370,7 +396,7 @@ class Backlog:
         return size > BACKLOG_BYTES or node.clock() - self._since > BACKLOG_S
 
     def apply_some(self) -> bool:
-        """Apply what this turn has time for. True if that was anything."""
+        """Apply as many waiting entries as this turn of the node's loop has time for. Return True if any was applied."""
         node, before = self._node, len(self.entries)
         while self.has_work and (self._until is None or node.clock() < self._until):
             if self._until is None:
@@ -382,11 +408,12 @@ class Backlog:
 COMPACT = durable_step("compact", "old entries are removed from the log")
 
 BACKGROUND_S = 0.05
-"""The pause between two steps of the machine's background work. Each step is a synced commit."""
+"""Two steps of the state machine's background work are this many seconds apart, because each step is a synced commit."""
 
 
 class _KeptRange(NamedTuple):
-    """Entries first..last, which are on disk but no longer in memory."""
+    """This describes the compacted entries with the indexes `first` to `last`, which are no longer in memory but stay on
+    disk for peers that are behind."""
 
     first: int
     last: int
@@ -394,7 +421,8 @@ class _KeptRange(NamedTuple):
 
 
 class Maintenance:
-    """Flushes the state and compacts the log of one node (see the head of this module).
+    """This does a node's slow work on the disk: it decides when applied effects are written to state/ (a flush), and then
+    compacts the log. The module's docstring has the rules.
 
     `before_compaction(index, go)` is called before each compaction. `index` is the position of the flushed state, and
     `go()` must be called to let the compaction start.
@@ -404,18 +432,20 @@ class Maintenance:
         self._node = node
         self.before_compaction: Callable[[int, Callable[[], Any]], Any] = lambda applied, go: go()
         self.compacting = False
-        """A compaction is being written."""
+        """This is true while a compaction of the log is being written."""
         self.due: float | None = None
-        """The latest time of the next flush, on the node's clock; None if there is nothing to flush."""
+        """The next write of effects to state/ must begin by this time, on the node's clock. It is None if there is nothing
+        to write."""
         self._flush_began = 0.0
         self._first = self._find_first_stored()
-        """The disk has no entry below this index."""
+        """The log on disk has no entry below this index."""
         self._kept: deque[_KeptRange] = deque()
-        """The entries that are only on the disk, oldest first. Each part left memory in one compaction."""
+        """These are the ranges of compacted entries that are still on the disk, oldest first. Each range left memory in one
+        compaction."""
 
     def _find_first_stored(self) -> int:
-        """The first entry on the disk. Older runs of this peer may have kept entries below the base. Their size is
-        not known, so they are deleted."""
+        """Return the index of the first entry on the disk. Earlier runs of this peer may have kept compacted entries for
+        other peers. Their size is not known, so they will be deleted."""
         with self._node.log.engine.read() as txn:
             try:
                 found = next(txn.scan("entries"), None)
@@ -424,11 +454,12 @@ class Maintenance:
         return int.from_bytes(found[0], "big") if found else self._node.core.state.log.base.index + 1
 
     def flushing_s(self) -> float:
-        """How long the flush under way has taken; 0 if there is none."""
+        """Return for how many seconds the present write of effects to state/ has been running, or 0 if there is none."""
         return 0.0 if self._node.rsm.flushing is None else self._node.clock() - self._flush_began
 
     def work(self) -> None:
-        """Called at the end of each turn: flush if it is time."""
+        """Write the applied effects to state/ if enough of them, or enough time, has accumulated, and delete old entries
+        that no peer needs. The node calls this at the end of each turn of its loop."""
         node, rsm, limits = self._node, self._node.rsm, self._node.limits
         if self._first <= node.core.state.log.base.index and not self.compacting:
             self._drop_needless()
@@ -446,7 +477,8 @@ class Maintenance:
             self.due = now + (BACKGROUND_S if rsm.background_due else limits.flush_idle_s)
 
     def _flush(self, on_done: Callable[[], Any] = lambda: None) -> bool:
-        """Start a flush (see `Rsm.flush`), then compact the log."""
+        """Start to write the applied effects to state/ (see `Rsm.flush`). When that is done, compact the log and call
+        `on_done`. Return whether the write has started."""
         state = self._node.core.state
         if state.installing is not None or state.needs_snapshot or self._node.failure is not None:
             return False
@@ -474,7 +506,8 @@ class Maintenance:
     # --- the log -------------------------------------------------------------------------------------------------
 
     def compact(self) -> None:
-        """Start a compaction if the log is too long."""
+        """Start a compaction if the log is longer than its limit. Only entries whose effects are durable in state/ are
+        removed."""
         node, limits = self._node, self._node.limits
         log = node.core.state.log
         if self.compacting or log.bytes <= limits.log_bytes or node.core.state.installing is not None:
@@ -489,8 +522,9 @@ class Maintenance:
         self.before_compaction(node.rsm.flushed.index, partial(self._write, index))
 
     def compact_to(self, index: int) -> bool:
-        """Start the next step towards a snapshot that includes the entry `index`, and a log without that entry, whatever the
-        limits say. No entries are kept for peers that are behind. Returns whether the disk is in that state."""
+        """Work towards a stored state that includes the entry `index` and a log without that entry, whatever the limits
+        say. Return whether the disk has got there; if not, this starts the next step, and the caller must call again. No
+        entries are kept for peers that are behind."""
         node, state = self._node, self._node.core.state
         if self._first > index:
             return True
@@ -506,7 +540,8 @@ class Maintenance:
         return False
 
     def _drop_needless(self) -> None:
-        """Delete entries that no peer needs any more. Each call deletes a bounded number."""
+        """Delete compacted entries that were kept on disk for peers that were behind, if no peer needs them any more. Each
+        call deletes a bounded number."""
         node, state = self._node, self._node.core.state
         base = state.log.base.index
         oldest = self._kept[0].last if self._kept else base
@@ -548,8 +583,9 @@ class Maintenance:
         return []
 
     def _keep_from(self, index: int) -> int:
-        """The first entry that stays on the disk if the log begins after `index`. Entries after a snapshot that is
-        being sent always stay: without them the snapshot would be useless."""
+        """Return the index of the first entry that stays on the disk, for peers that are behind, if the log is compacted up
+        to `index`. Entries after a snapshot that is being sent always stay, because the snapshot would be useless without
+        them."""
         node = self._node
         first, needed = index + 1, node.core.keep_from(node.clock())
         if needed > index:
@@ -564,7 +600,8 @@ class Maintenance:
         return first
 
     def _most_kept(self) -> int:
-        """How many bytes of old entries may stay on the disk. They never take more space than is left free."""
+        """Return how many bytes of compacted entries may stay on the disk for peers that are behind. They never take more
+        space than is left free."""
         node, limits = self._node, self._node.limits
         if node.no_space or not limits.behind_bytes:
             return 0
@@ -573,8 +610,8 @@ class Maintenance:
         return min(limits.behind_bytes, worth, (kept + node.log.engine.info().writable_bytes) // 2)
 
     def damaged(self, index: int) -> None:
-        """An entry below the base cannot be read: delete it and all entries before it. A peer that needs them gets a
-        snapshot."""
+        """Handle a compacted entry that was kept on disk but cannot be read: delete the entry `index` and all before it. A
+        peer that needs them gets a snapshot."""
         core, base = self._node.core, self._node.core.state.log.base.index
         while self._kept and self._kept[0].first <= index:
             self._kept.popleft()
@@ -584,6 +621,6 @@ class Maintenance:
             self._write(base)
 
     def forget(self) -> None:
-        """A snapshot has replaced the log."""
+        """Forget which compacted entries were kept on disk, because a snapshot has replaced the log."""
         self._kept.clear()
         self._first = self._node.core.state.log.base.index + 1

@@ -1,4 +1,5 @@
-"""What a peer stores on disk: the reads and writes of each record of its two databases, log/ and state/.
+"""This module reads and writes each record that a peer stores in its two databases: log/ for Raft, and state/ for the state
+machine.
 
 docs/reference/disk-format.md has the tables, their records, and what a crash can leave of them. `shardkv.raftlog.codec`
 encodes the payloads, and the store adds a checksum to each.
@@ -57,17 +58,19 @@ from shardkv.store.stamp import FORMAT_VERSION, PLAIN_VERSION, TooNew, owner_of,
 T = TypeVar("T")
 
 LOG_TABLES = ("meta", "entries", "journal")
-"""The tables of log/."""
+"""These are the tables of the database log/, in which a peer keeps its Raft log, its term and vote, and its journal of
+events."""
 
 HARD_COPY = bytes(8)
-"""The key of the second copy of the hard state, in the journal."""
+"""The second copy of the hard state (the term and the vote) is stored under this key in the table "journal"."""
 
 EMPTY = Membership((), level=FIRST_LEVEL)
-"""The membership before entry 1."""
+"""This membership without members is the one that holds before the first entry of the log."""
 
 
 class CorruptLog(StoreError):
-    """The peer's directories contradict themselves. The text names the records. Nothing was changed."""
+    """This error says that the records in a peer's directories are missing or contradict each other. Its text names the
+    records. Nothing was changed on disk."""
 
 
 class HardStateLost(CorruptLog):
@@ -76,11 +79,13 @@ class HardStateLost(CorruptLog):
 
 
 class StateLost(StoreError):
-    """state/ cannot be used. Put an empty one in its place and start again: the log or another peer has everything."""
+    """This error says that the database state/ cannot be used. Put an empty one in its place and start the peer again: the
+    log or another peer has everything that it held."""
 
 
 class UnknownLevel(TooNew):
-    """Something has a level whose rules this program does not know (`shardkv.raftlog.levels`)."""
+    """This error says that an entry or a snapshot has a feature level whose rules this program does not know, so a newer
+    program is needed (`shardkv.raftlog.levels`)."""
 
     def __init__(self, what: str, level: int) -> None:
         super().__init__(f"{what} has level {level}, but this program offers levels up to {LEVEL}: use a newer program")
@@ -93,7 +98,7 @@ def check_level(entry: Entry) -> None:
 
 
 def format_of(level: int) -> int:
-    """The format of a database that holds something of this level."""
+    """Return the format version that a database must have if it holds something of this feature level."""
     return PLAIN_VERSION + level - FIRST_LEVEL
 
 
@@ -101,20 +106,26 @@ assert format_of(LEVEL) == FORMAT_VERSION, "raise both together, or a peer refus
 
 
 def level_of(version: int) -> int:
-    """The inverse of `format_of`. Older formats have the first level."""
+    """Return the feature level that belongs to a database's format version; this is the inverse of `format_of`. Formats
+    from before there were levels have the first level."""
     return FIRST_LEVEL + max(version - PLAIN_VERSION, 0)
 
 
 def mark_level(txn: WriteTxn, level: int) -> None:
-    """This transaction stores something of this level: keep programs out that do not offer it."""
+    """Raise the database's format version, because this transaction stores something of this feature level. Older programs
+    that do not support the level then refuse to open the database."""
     if level >= features.STORED_LEVELS:
         raise_stamp(txn, format_of(level))
 
 
 @dataclass(frozen=True, slots=True)
 class JournalRecord:
-    """One line of a peer's history: a start, a stop, a change of role or a vote. `time_ms` is the wall time. `owner`
-    is the incarnation of the peer that wrote the line."""
+    """This is one line of a peer's journal, the history of events that it keeps on disk: for example a start, a stop, a
+    change of role or a vote.
+
+    `time_ms` is the wall time, `boot` counts the peer's starts, and `owner` is the incarnation of the peer that wrote the
+    line.
+    """
 
     time_ms: int
     boot: int
@@ -125,7 +136,7 @@ class JournalRecord:
 
 
 def index_key(index: int) -> bytes:
-    """Big-endian, so that keys are in the order of the indexes."""
+    """Return the database key for a log index. It is big-endian, so that the keys sort in the order of the indexes."""
     return index.to_bytes(8, "big")
 
 
@@ -133,12 +144,12 @@ def index_key(index: int) -> bytes:
 
 
 def bootstrap_entry(membership: Membership) -> Entry:
-    """Entry 1 of a group. It is equal on all peers."""
+    """Return the first log entry of a new group, which holds its first membership. The entry is equal on all peers."""
     return Entry(LogId(1, 1), EntryKind.MEMBERSHIP, dumps(pack_membership(membership)), 0, membership.level)
 
 
 def fill_log(txn: WriteTxn, membership: Membership) -> None:
-    """Fill log/ of a new peer that may vote at once."""
+    """Write the first records into the empty log/ of a new peer that may vote at once, in a group with this membership."""
     write_hard(txn, HardState(term=1, vote=None, commit=1))
     write_base(txn, ZERO, EMPTY)
     txn.put("meta", b"boot", dumps(0))
@@ -146,15 +157,15 @@ def fill_log(txn: WriteTxn, membership: Membership) -> None:
 
 
 def fill_log_recovering(txn: WriteTxn, recover_to: LogId) -> None:
-    """Fill log/ of a peer that replaces one whose disk was lost. It does not vote until it has the log up to
-    `recover_to`."""
+    """Write the first records into the empty log/ of a peer that replaces one whose disk was lost. The peer does not vote
+    until it has the log up to `recover_to`."""
     write_hard(txn, HardState(mode=Mode.RECOVERING, recover_to=recover_to))
     write_base(txn, ZERO, EMPTY)
     txn.put("meta", b"boot", dumps(0))
 
 
 def fill_state(txn: WriteTxn) -> None:
-    """Fill state/ of a new peer."""
+    """Write the first records into the empty state/ of a new peer, which say that no entry has been applied yet."""
     write_applied(txn, ZERO, EMPTY, b"")
     txn.put("meta", b"slot", dumps(0))
 
@@ -163,7 +174,8 @@ def fill_state(txn: WriteTxn) -> None:
 
 
 def _read(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
-    """A record of the table meta. Raises `CorruptLog` if it is missing, and `CorruptRecord`."""
+    """Read the record `key` of the table "meta", and decode it with `unpack`. Raises `CorruptLog` if it is missing, and
+    `CorruptRecord` if it is damaged."""
     payload = txn.get("meta", key)
     if payload is None:
         raise CorruptLog(f"record meta/{key.decode()} is missing")
@@ -192,14 +204,15 @@ def _unpack_applied(value: Any) -> tuple[LogId, Membership, bytes]:
 
 
 def write_hard(txn: WriteTxn, hard: HardState) -> None:
-    """Write both copies of the hard state."""
+    """Write the hard state (the peer's term, vote and related positions) to log/, in both of its copies."""
     payload = dumps(pack_hard_state(hard))
     txn.put("meta", b"hard", payload)
     txn.put("journal", HARD_COPY, payload)
 
 
 def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
-    """The readable copies of the hard state, and the errors of the others."""
+    """Read both copies of the hard state (term and vote). Return the readable ones, and an error for each damaged one. Two
+    copies that differ also give an error."""
     found, wrong = [], []
     for table, key in (("meta", b"hard"), ("journal", HARD_COPY)):
         try:
@@ -216,13 +229,17 @@ def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
 
 
 def went_back(hard: HardState) -> bool:
-    """The peer waits for a release (`shardkv.raftlog.rollback`). No repair may give it a position to recover to: its own
-    disk does not show what it has forgotten."""
+    """Return whether this hard state belongs to a peer that was restored from an old copy of its disk, and waits for its
+    leader to name the position from which it may vote again (`shardkv.raftlog.rollback`).
+
+    No repair may choose that position, because the peer's own disk does not show what it has forgotten.
+    """
     return hard.mode is Mode.RECOVERING and hard.recover_to == ZERO
 
 
 def read_hard(txn: ReadTxn) -> HardState:
-    """The hard state. If its two copies differ, the newer one counts. Raises `HardStateLost` if no copy is readable."""
+    """Read the peer's hard state (term and vote) from log/. If its two copies differ, the newer one counts. Raises
+    `HardStateLost` if no copy is readable."""
     found, wrong = hard_copies(txn)
     if not found:
         why = wrong[0].why if wrong else "missing"
@@ -241,51 +258,57 @@ def read_hard(txn: ReadTxn) -> HardState:
 
 
 def write_base(txn: WriteTxn, base: LogId, membership: Membership) -> None:
-    """Write the position of the last compacted entry, and the membership there."""
+    """Write the log's base: the position of the last compacted entry, and the membership at that position."""
     mark_level(txn, membership.level)
     txn.put("meta", b"base", dumps([pack_log_id(base), pack_membership(membership)]))
 
 
 def read_base(txn: ReadTxn) -> tuple[LogId, Membership]:
-    """The position of the last compacted entry, and the membership there."""
+    """Read the log's base: the position of the last compacted entry, and the membership at that position."""
     return _read(txn, b"base", _unpack_position)
 
 
 def read_boot(txn: ReadTxn) -> int:
-    """How often the peer has started."""
+    """Read from log/ how often the peer has started."""
     return _read(txn, b"boot", _unpack_number)
 
 
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
-    """Write the applied position. This must be in the same transaction as the effects."""
+    """Write to state/ the position of the last applied entry, with the membership and the state's hash at that position.
+    This must be in the same transaction as the effects of the entries."""
     mark_level(txn, membership.level)
     txn.put("meta", b"applied", dumps([pack_log_id(applied), pack_membership(membership), state_hash]))
 
 
 def read_applied(txn: ReadTxn) -> tuple[LogId, Membership, bytes]:
-    """The applied position, and the membership and the state's hash there."""
+    """Read from state/ the position of the last applied entry, with the membership and the state's hash at that position."""
     return _read(txn, b"applied", _unpack_applied)
 
 
 def write_time(txn: WriteTxn, time_ms: int) -> None:
-    """Write the group's time at the applied position, in state/."""
+    """Write to state/ the group's time as of the last applied entry."""
     txn.put("meta", b"time", dumps(time_ms))
 
 
 def read_time(txn: ReadTxn) -> int:
-    """The group's time at the applied position; 0 if it is not known."""
+    """Read from state/ the group's time as of the last applied entry, in ms. Return 0 if none is stored."""
     return 0 if txn.get("meta", b"time") is None else _read(txn, b"time", _unpack_number)
 
 
 def write_clock(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
-    """Write the group's time with this peer's wall time, unless it is None. `boot` is 0 without a log."""
+    """Store the group's time together with this peer's wall time, so that the peer can estimate the group's time after a
+    restart. Nothing is written if `stored` is None. `boot` is the number of the peer's present start, or 0 for a store
+    without a log."""
     if stored is not None:
         txn.put("meta", b"clock", dumps_plain([*stored, boot]))
 
 
 def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
-    """What `write_clock` wrote for this boot. None if it is missing or damaged, or of another boot: then version 0.1.0
-    has run since, which does not keep it up to date."""
+    """Read the pair of group time and wall time that `write_clock` has stored for the start numbered `boot`.
+
+    Return None if the record is missing or damaged, or belongs to another start. In that last case version 0.1.0 has run
+    since, which does not keep the record up to date.
+    """
     try:
         time_ms, wall_ms, its_boot = _read(txn, b"clock", lambda value: [*map(_unpack_number, array(value, 3))])
     except (CorruptLog, CorruptRecord):
@@ -294,14 +317,16 @@ def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
 
 
 def carry_clock(txn: WriteTxn, boot: int) -> None:
-    """Boot number `boot` begins: keep the stored time of the one before, and delete any other."""
+    """Carry the stored time over into the peer's start numbered `boot`. The time is kept if the start just before has
+    stored it, and deleted otherwise."""
     stored = read_clock(txn, boot - 1)
     txn.delete("meta", b"clock")
     write_clock(txn, stored, boot)
 
 
 def read_slot(txn: ReadTxn) -> int:
-    """Which slot of tables is live."""
+    """Read which of the two sets of tables in state/ (slot 0 or 1) holds the live state. The other one is for receiving a
+    snapshot."""
     slot = _read(txn, b"slot", _unpack_number)
     if slot not in (0, 1):
         raise CorruptRecord("meta", b"slot", f"neither 0 nor 1: {slot!r:.40}")
@@ -309,13 +334,14 @@ def read_slot(txn: ReadTxn) -> int:
 
 
 def read_intent(txn: ReadTxn) -> tuple[LogId, Membership] | None:
-    """The snapshot that was being installed; None if there was none."""
+    """Read the position and membership of a snapshot whose installation has begun but not finished. Return None if there is
+    none."""
     return None if txn.get("meta", b"intent") is None else _read(txn, b"intent", _unpack_position)
 
 
 def read_entries(txn: ReadTxn, first: int | None = None, last: int | None = None) -> Iterator[Entry]:
-    """The entries first..last in order; by default all after the base. Raises `CorruptRecord` or `CorruptLog` at the
-    first bad one."""
+    """Yield the log entries with the indexes `first` to `last`, in order; by default all after the last compacted one.
+    Raises `CorruptRecord` or `CorruptLog` at the first bad entry."""
     if first is None:
         first = read_base(txn)[0].index + 1
     stop = None if last is None else index_key(last + 1)
@@ -330,8 +356,12 @@ def read_entries(txn: ReadTxn, first: int | None = None, last: int | None = None
 
 
 def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tuple[LogId, tuple[Entry, ...]]:
-    """The entries from `first` on, and the position of the entry before them. This also works below the base. There
-    are no entries if `first` or the entry before it is missing. Raises as `read_entries`."""
+    """Read consecutive entries from the index `first` on, until `entries_max` or `bytes_max` is reached. Return the
+    position of the entry before them, and the entries.
+
+    This also finds compacted entries that are still on disk. No entries are returned if `first` or the entry before it is
+    missing. Raises `CorruptRecord` or `CorruptLog` at a bad entry.
+    """
     found: list[Entry] = []
     prev, size = ZERO, 0
     for entry in read_entries(txn, max(first - 1, 1)):
@@ -348,7 +378,7 @@ def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tu
 
 
 def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
-    """The journal, oldest line first."""
+    """Yield the lines of the peer's journal, its history of starts, stops and elections, with the oldest first."""
     for key, payload in txn.scan("journal", index_key(1)):
         yield journal_record(key, payload)
 
@@ -370,8 +400,8 @@ def journal_record(key: bytes, payload: bytes) -> JournalRecord:
 
 
 def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = True) -> None:
-    """Write entries after the last stored one. Raises `StoreError` if one is not the last then. With `append=False` they
-    may go anywhere."""
+    """Write log entries after the last stored one. Raises `StoreError` if an entry would not be the last in the table. With
+    `append=False` they may have any index."""
     for entry in entries:
         if entry.kind is EntryKind.MEMBERSHIP:
             mark_level(txn, entry.level)
@@ -379,7 +409,8 @@ def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = Tr
 
 
 def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> None:
-    """Write a save of the core, and the waiting lines of the journal."""
+    """Write what the Raft core has asked to save: its hard state (term and vote), and new entries, which replace any from
+    the same index on. Also write the waiting lines of the peer's `journal`."""
     write_hard(txn, save.hard)
     if save.first is not None:
         txn.delete_range("entries", index_key(save.first), None)
@@ -388,7 +419,7 @@ def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> N
 
 
 JOURNAL_MAX = 4096
-"""How many lines the journal keeps."""
+"""A peer's journal of events keeps at most this many lines. Older ones are deleted."""
 
 
 def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
@@ -424,7 +455,8 @@ def _is_compaction(txn: ReadTxn, number: int) -> bool:
 
 
 def _journal_end(txn: ReadTxn) -> int:
-    """The number of the last line. It may be damaged: that must not stop a save."""
+    """Return the number of the journal's last line, or 0 if it has none. This works even if that line is damaged, because a
+    damaged line must not stop a save."""
     try:
         last = txn.last("journal", index_key(1))
     except CorruptRecord as error:
@@ -433,14 +465,18 @@ def _journal_end(txn: ReadTxn) -> int:
 
 
 COMPACTION_ROWS = 4096
-"""The most entries that one transaction deletes. Votes and acknowledgements wait until it is done."""
+"""One transaction of a compaction deletes at most this many entries, because votes and acknowledgements wait until it is
+done."""
 
 
 def write_compaction(
     txn: WriteTxn, base: LogId, membership: Membership, first: int | None = None, journal: Sequence[JournalRecord] = ()
 ) -> bool:
-    """Make `base` the log's base, and delete entries below `first` (by default up to the base). Deletes at most
-    `COMPACTION_ROWS` entries, the oldest ones. True if none is left to delete. Also writes the lines of `journal`."""
+    """Compact the log: let it begin after the position `base`, and delete the entries below the index `first` (by default
+    up to the base). Also write the lines of `journal`.
+
+    One call deletes at most `COMPACTION_ROWS` entries, the oldest ones. Return True if none is left to delete.
+    """
     write_journal(txn, journal)
     write_base(txn, base, membership)
     stop = index_key(base.index + 1 if first is None else first)
@@ -448,7 +484,8 @@ def write_compaction(
 
 
 def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
-    """Step 0 of an installation."""
+    """Record in log/ that the snapshot of position `at` is about to be installed, so that a start after a crash can finish
+    the installation. This is step 0 of an installation."""
     mark_level(txn, membership.level)
     txn.put("meta", b"intent", dumps([pack_log_id(at), pack_membership(membership)]))
 
@@ -456,22 +493,25 @@ def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
 def write_flip(
     txn: WriteTxn, slot: int, at: LogId, membership: Membership, state_hash: bytes, time_ms: int = 0
 ) -> None:
-    """Step 1 of an installation, in state/: the slot with the snapshot becomes the live one."""
+    """Make the set of tables `slot`, which holds a received snapshot of position `at`, the live state in state/. This is
+    step 1 of a snapshot's installation."""
     txn.put("meta", b"slot", dumps(slot))
     write_applied(txn, at, membership, state_hash)
     write_time(txn, time_ms)
 
 
 def write_dropped(txn: WriteTxn, slot: int) -> None:
-    """Delete the state, in state/: the empty slot `slot` becomes the live one. The next start asks for a snapshot, or
-    applies the whole log if it still begins at entry 1."""
+    """Give up the state in state/, by making the empty set of tables `slot` the live one. The next start asks for a
+    snapshot, or applies the whole log if it still begins at entry 1."""
     txn.put("meta", b"slot", dumps(slot))
     write_applied(txn, ZERO, EMPTY, b"")
 
 
 def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
-    """Step 2 of an installation: the base moves to the snapshot. Later entries stay only if the log has the
-    snapshot's position, with the same term. True if they stay."""
+    """Let the log begin after the position `at` of a snapshot that was just installed. This is step 2 of the installation.
+
+    Later entries stay only if the log has the snapshot's position, with the same term. Return True if they stay.
+    """
     try:
         base, _ = read_base(txn)
         payload = txn.get("entries", index_key(at.index))
@@ -492,7 +532,7 @@ def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
 
 
 def state_tables(machine_tables: Sequence[str]) -> tuple[str, ...]:
-    """The tables of state/: meta, and two slots for each table of the state machine.
+    """Return the names of the tables in state/: "meta", and two copies (*slots*) of each table of the state machine.
 
     One slot has the live state. The other one is empty, or receives a snapshot. When the snapshot is complete, the
     slots change places in one step (`write_flip`). The state machine does not see this: it uses its own table names
@@ -502,53 +542,60 @@ def state_tables(machine_tables: Sequence[str]) -> tuple[str, ...]:
 
 
 class SlotReadTxn:
-    """A read transaction on one slot, with the state machine's table names."""
+    """This read transaction shows one of the two sets of tables (slots) in state/ under the state machine's own table
+    names. `names` maps these to the real names."""
 
     def __init__(self, txn: ReadTxn, names: dict[str, str]) -> None:
         self._txn = txn
         self._names = names
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """See `ReadTxn.get`."""
+        """Return the value of `key` in this slot's copy of the table, or None if there is none."""
         return self._txn.get(self._names[table], key)
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `ReadTxn.scan`."""
+        """Yield the keys and values of this slot's copy of the table, from `start` to before `stop`, in key order or in
+        reverse."""
         return self._txn.scan(self._names[table], start, stop, reverse=reverse)
 
     def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
-        """See `ReadTxn.last`."""
+        """Return the last key and value from `start` to before `stop` in this slot's copy of the table, or None if there is
+        none."""
         return self._txn.last(self._names[table], start, stop)
 
 
 class SlotWriteTxn(SlotReadTxn):
-    """A write transaction on one slot."""
+    """This write transaction changes one of the two sets of tables (slots) in state/, under the state machine's own table
+    names."""
 
     def __init__(self, txn: WriteTxn, names: dict[str, str]) -> None:
         super().__init__(txn, names)
         self._write = txn
 
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
-        """See `WriteTxn.put`."""
+        """Store a value under `key` in this slot's copy of the table. With `append`, the key must be greater than all
+        others."""
         self._write.put(self._names[table], key, payload, append=append)
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """See `WriteTxn._put_rows`."""
+        """Store many pairs of key and value in this slot's copy of the table, as `put` does for one."""
         self._write._put_rows(self._names[table], rows, append=append)
 
     def delete(self, table: str, key: bytes) -> bool:
-        """See `WriteTxn.delete`."""
+        """Delete `key` from this slot's copy of the table, and return whether it was there."""
         return self._write.delete(self._names[table], key)
 
     def delete_range(self, table: str, start: bytes, stop: bytes | None, *, limit: int | None = None) -> int:
-        """See `WriteTxn.delete_range`."""
+        """Delete the keys from `start` to before `stop` in this slot's copy of the table, at most `limit` of them. Return
+        how many were deleted."""
         return self._write.delete_range(self._names[table], start, stop, limit=limit)
 
 
 class SlotEngine:
-    """One slot of `inner`, as an engine of its own."""
+    """This presents one of the two sets of tables (slots) of the database `inner` as a database of its own. The state
+    machine uses it with its own table names, and need not know which slot is live."""
 
     def __init__(self, inner: Engine, tables: tuple[str, ...], slot: int) -> None:
         self.inner = inner
@@ -558,31 +605,31 @@ class SlotEngine:
 
     @contextmanager
     def read(self) -> Iterator[ReadTxn]:
-        """See `Engine.read`."""
+        """Open a read transaction on this slot's tables, for the duration of a `with` block."""
         with self.inner.read() as txn:
             yield SlotReadTxn(txn, self.names)
 
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
-        """See `Engine.write`."""
+        """Open a write transaction on this slot's tables. It is committed at the end of the `with` block."""
         with self.inner.write() as txn:
             yield SlotWriteTxn(txn, self.names)
 
     def on(self, txn: WriteTxn) -> WriteTxn:
-        """The slot inside a write transaction of `inner`."""
+        """Return a view of this slot's tables inside `txn`, an open write transaction of the whole database."""
         return SlotWriteTxn(txn, self.names)
 
     def info(self) -> EngineInfo:
-        """See `Engine.info`."""
+        """Return the sizes and the free space of the whole database, with both slots."""
         return self.inner.info()
 
     def size_bytes(self, tables: Sequence[str]) -> int:
-        """See `Engine.size_bytes`."""
+        """Return how many bytes this slot's copies of these tables take on disk."""
         return self.inner.size_bytes([self.names[table] for table in tables])
 
     def fence(self) -> None:
-        """See `Engine.fence`."""
+        """Block all further use of the whole database: from now on every call raises `EngineFenced`."""
         self.inner.fence()
 
     def close(self) -> None:
-        """Does nothing: `inner` belongs to somebody else."""
+        """Do nothing, because the underlying database belongs to the caller, who closes it."""

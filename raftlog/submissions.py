@@ -9,18 +9,19 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Operation, OperationOutcome
 
 Submitted = tuple[Operation, Callable[[OperationOutcome], Any]]
-"""An operation, and the callback for its outcome."""
+"""An operation that waits to be proposed is kept together with the callback that will get its outcome."""
 
 
 def submitted_size(operation: Operation) -> int:
-    """The most space that an operation can take in the log."""
+    """Return an upper bound for the bytes that an operation takes in the log."""
     return len(operation.command) + 96
 
 
 def in_batches(
     submitted: Sequence[Submitted], limits: NodeLimits, weight: Callable[[bytes], int]
 ) -> Iterator[Sequence[Submitted]]:
-    """Divide submitted operations into entries, in order."""
+    """Divide the submitted operations, in order, into batches that each become one log entry within the `limits`.
+    `weight(command)` says as how many operations a command counts."""
     first = size = count = 0
     for number, (operation, _) in enumerate(submitted):
         grown = size + len(operation.command) + 24

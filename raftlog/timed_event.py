@@ -6,8 +6,12 @@ import trio
 
 
 class TimedEvent:
-    """An event for one waiting task, with a timer. It is cheaper than a cancel scope for each wait. The timer only
-    ever moves to an earlier time, so the event may come too early: whoever waits must look again."""
+    """One task sleeps on this event until it is woken or a deadline passes. That is cheaper than a cancel scope for each
+    wait.
+
+    The timer only ever moves to an earlier time, so the task may wake too early, and must check again what is due. `run`
+    must be running in another task.
+    """
 
     def __init__(self) -> None:
         self._wake = trio.Event()
@@ -15,22 +19,24 @@ class TimedEvent:
         self._until = float("inf")  # the timer's deadline, which is slow to ask for
 
     def ring(self) -> None:
-        """End the sleep, or the next one."""
+        """Wake the sleeping task. If no task sleeps now, the next sleep ends at once."""
         self._wake.set()
 
     def by(self, until: float) -> None:
-        """Ring at this time at the latest."""
+        """Make sure that the event rings no later than `until`, on Trio's clock. An earlier deadline stays in force."""
         if until < self._until:
             self._until = self._timer.deadline = until
 
     async def sleep(self, until: float) -> None:
-        """Until it was rung since the last sleep ended, or until this time at the latest."""
+        """Sleep until the event rings, or at most until the time `until`. Return at once if it has rung since the last
+        sleep ended."""
         self.by(until)
         await self._wake.wait()
         self._wake = trio.Event()
 
     async def run(self) -> None:
-        """The timer, for ever."""
+        """Run the timer, which rings the event whenever its deadline passes. This never returns, so it needs a task of its
+        own."""
         while True:
             with self._timer:
                 await trio.sleep_forever()

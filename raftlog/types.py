@@ -1,5 +1,5 @@
-"""The values that all of Raft's code uses: positions, entries, memberships, and what a peer stores (Raft paper,
-figure 2).
+"""This module defines the values that all of Raft's code uses: log positions, entries, memberships, and what a peer stores
+(Raft paper, figure 2).
 
 A position in the log is one value, `LogId(term, index)`. Positions are ordered by term first, as elections compare
 them (section 5.4.1). Indexes count from 1; `LogId(0, 0)` is before the first entry.
@@ -14,54 +14,61 @@ from typing import NamedTuple
 from shardkv.raftlog.refusals import NO_MAJORITY as NO_MAJORITY  # earlier releases had it here
 
 PeerId = int
-"""The number of a peer in its group, counted from 0. It is not an address."""
+"""A peer is identified by its number within its group, counted from 0. The number is not a network address."""
 
 MAX_COMMAND_BYTES = 1 << 20
-"""The largest value that a client may store, in bytes."""
+"""This is the size in bytes of the largest value that a client may store."""
 
 MAX_ENTRY_BYTES = MAX_COMMAND_BYTES + 4096
-"""The most bytes of data in one entry. Clients, leaders, followers and the decoder all check this limit."""
+"""One log entry holds at most this many bytes of data. Clients, leaders, followers and the decoder all check this limit."""
 
 MAX_VOTERS = 9
-"""The most voters in a group."""
+"""A group has at most this many voting members."""
 
 
 class LogId(NamedTuple):
-    """A position in the log. Of two logs, the one with the greater last position is more up to date."""
+    """A `LogId` is a position in the log: an entry's term and index. Of two logs, the one with the greater last position is
+    more up to date."""
 
     term: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
 
 
 ZERO = LogId(0, 0)
-"""The position before the first entry."""
+"""This is the position before the first entry of the log."""
 
 
 class EntryKind(IntEnum):
-    """What an entry contains."""
+    """This says what kind of data a log entry contains."""
 
     NOOP = 0
-    """The first entry of a leader's term, or the one that a peer waits for which went back in time. The data is CBOR:
-    [leader, how often it has started]."""
+    """The entry has no command. A leader appends one at the beginning of its term, and one for a peer that was restored
+    from an old copy of its disk and must wait for a fresh entry. The data is CBOR: [the leader's id, how often it has
+    started]."""
     COMMAND = 1
-    """Operations for the state machine (see `shardkv.raftlog.machine`)."""
+    """The entry contains operations for the state machine (see `shardkv.raftlog.machine`)."""
     MEMBERSHIP = 2
-    """A `Membership`. A peer uses it as soon as the entry is in its log."""
+    """The entry contains a `Membership`. A peer uses it as soon as the entry is in its log, even before it is committed."""
 
 
 FIRST_LEVEL = 1
-"""The level of version 0.1.0."""
+"""This is the lowest feature level, that of version 0.1.0. A level is a version of the rules by which peers apply the log."""
 
 NEAR = 1 << 31
-"""From `features.MEMBER_CHANGES` on, the incarnations that descend from one peer's are closer to it than this."""
+"""From the level `features.MEMBER_CHANGES` on, the incarnation (disk number) of a new or replaced peer differs by less than
+this from that of an existing member. See `Membership.is_near`."""
 
 LEVEL = 8
-"""The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""
+"""This is the highest feature level that this program supports. A level is a version of the rules by which peers apply the
+log, and new clusters begin with this one (see `shardkv.raftlog.levels`)."""
 
 
 class Entry(NamedTuple):
-    """One entry of the log. `time_ms` is the group's time in ms since 1970 (see `shardkv.raftlog.group_clock`), or 0.
-    `level` says by which rules it is applied."""
+    """This is one entry of the replicated log.
+
+    `time_ms` is the group's time when the entry was proposed, in ms since 1970 (see `shardkv.raftlog.group_clock`), or 0.
+    `level` is the feature level whose rules say how the entry is applied.
+    """
 
     id: LogId
     kind: EntryKind
@@ -79,12 +86,12 @@ class Entry(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """The size that counts against limits: the data and a fixed overhead."""
+        """Return the size with which the entry counts against limits: its data plus a fixed overhead."""
         return len(self.data) + 32
 
 
 class Proposal(NamedTuple):
-    """What a leader is asked to append."""
+    """A proposal is the content of an entry that a leader is asked to append. The leader gives it its position."""
 
     data: bytes
     time_ms: int = 0
@@ -92,8 +99,8 @@ class Proposal(NamedTuple):
 
 
 class Member(NamedTuple):
-    """A peer in a membership. `incarnation` identifies the disk that it was created on. A peer that replaces a lost
-    one has the same id and another incarnation."""
+    """This describes one peer in a group's membership. `incarnation` identifies the disk that the peer was created on. A
+    peer that replaces a lost one has the same id and another incarnation."""
 
     id: PeerId
     incarnation: int
@@ -101,12 +108,16 @@ class Member(NamedTuple):
 
 DISK_ID_BITS = 62
 GIVEN_UP = (1 << 63) - 1
-"""As `Addition.disk`: the learner's last disk is lost, and must not become a voter. No disk has this id."""
+"""This value of `Addition.disk` says that the learner's last disk is lost, and must not become a voter. No real disk has
+this id."""
 
 
 class Addition(NamedTuple):
-    """The request that has added a member. Peers do not dial `address`: the member may have moved since. `disk` is the
-    random id of the last disk that was admitted while it was a learner, or 0."""
+    """This records the request that has added a member to the group.
+
+    `address` is the address in that request. Peers do not connect to it, because the member may have moved since. `disk` is
+    the random id of the last disk that was admitted while the member was a learner, or 0.
+    """
 
     id: PeerId
     address: str
@@ -115,8 +126,8 @@ class Addition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The members of a group, and the level of its entries from here on. Voters elect leaders and commit entries;
-    learners only receive the log.
+    """A membership lists the members of a group, and gives the feature level of the entries that follow it in the log.
+    Voters elect leaders and commit entries; learners only receive the log.
 
     The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer
     if the entry is truncated.
@@ -128,16 +139,17 @@ class Membership:
     learners: tuple[Member, ...] = ()
     level: int = LEVEL
     next_id: PeerId = 0
-    """The number of the next new member. It is above all that the group has ever had."""
+    """The next new member gets this id. It is higher than every id that the group has ever used."""
     additions: tuple[Addition, ...] = ()
-    """Of the members that were added from `features.RECORDED_REQUESTS` on. Each goes with its member."""
+    """These are the requests that have added the present members. They are recorded from the level
+    `features.RECORDED_REQUESTS` on, and each is dropped when its member is removed."""
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
-    """All members, voters first."""
+    """These are the ids of all members, with the voters first."""
     voting: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
-    """The ids of the voters."""
+    """These are the ids of the members that vote."""
     quorum: int = field(init=False, repr=False, compare=False)
-    """How many voters are a majority."""
+    """This is the number of voters that make a majority."""
 
     def __post_init__(self) -> None:
         ids = [m.id for m in self.voters + self.learners]
@@ -157,24 +169,26 @@ class Membership:
         return peer in self.voting
 
     def has_removed(self, peer: PeerId) -> bool:
-        """The peer is no member, and its number is used up."""
+        """Return whether `peer` has been removed from the group: its id was given out, but it is not a member now."""
         return peer < self.next_id and peer not in self.peers
 
     def is_near(self, incarnation: int) -> bool:
-        """A present or later member may have this incarnation: each new one is close to that of a member."""
+        """Return whether this incarnation (disk number) can belong to a present or future member of this group. That is so
+        if it differs by less than `NEAR` from a member's incarnation, because each new one is chosen close to an existing
+        one."""
         return any(abs(incarnation - m.incarnation) < NEAR for m in self.voters + self.learners)
 
     def addition_of(self, peer: PeerId) -> Addition | None:
-        """None unless the request that has added this member is recorded."""
+        """Return the recorded request that has added this member, or None if there is no such record."""
         return next((one for one in self.additions if one.id == peer), None)
 
     @property
     def awaited(self) -> dict[PeerId, str]:
-        """The addresses for which the learners were added."""
+        """Return, for each learner whose addition is recorded, the address that was given when it was added."""
         return {one.id: one.address for one in self.additions if not self.is_voter(one.id)}
 
     def incarnation_of(self, peer: PeerId) -> int | None:
-        """The incarnation that this peer must have; None if it is not a member."""
+        """Return the incarnation (disk number) that this member must have, or None if `peer` is not a member."""
         for m in self.voters + self.learners:
             if m.id == peer:
                 return m.incarnation
@@ -182,10 +196,10 @@ class Membership:
 
 
 class Mode(IntEnum):
-    """Whether a peer may vote. It is stored with the hard state."""
+    """A peer's mode says whether it may vote. It is stored on disk with the term and the vote."""
 
     VOTER = 0
-    """An ordinary peer."""
+    """This is the ordinary mode: nothing keeps the peer from voting and from counting for a majority."""
     RECOVERING = 1
     """The peer has lost entries or its whole disk. Until its log reaches `HardState.recover_to`, it does not vote,
     campaign or count for a majority."""
@@ -196,7 +210,8 @@ class Mode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What must be on disk before other peers are told about it (figure 2, "persistent state").
+    """This is the part of a peer's Raft state that must be on disk before other peers are told about it, above all its term
+    and its vote (figure 2, "persistent state").
 
     `commit` is stored with the rest because it costs nothing. It may be older than the real commit index.
     """
@@ -206,46 +221,48 @@ class HardState:
     commit: int = 0
     mode: Mode = Mode.VOTER
     recover_to: LogId = ZERO
-    """A recovering peer counts again when its log reaches this position. `ZERO` if it went back in time, and its leader
-    has not named the position yet (`shardkv.raftlog.rollback`)."""
+    """A recovering peer may vote and count for a majority again when its log reaches this position. It is `ZERO` if the
+    peer was restored from an old copy of its disk, and its leader has not named the position yet
+    (`shardkv.raftlog.rollback`)."""
     highest: LogId = ZERO
-    """The greatest position that was ever durable on this disk. Everything that the peer has acknowledged is at or
-    below it."""
+    """This is the greatest log position that was ever durable on this disk. Everything that the peer has acknowledged is at
+    or below it."""
     log_end: LogId = ZERO
-    """The log on disk reaches at least to here. If it does not, entries were lost."""
+    """The log on disk must reach at least this position. If a start finds a shorter log, entries were lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """What a peer finds on its disk when it starts. Its Raft core begins with this.
+    """This is what a peer finds on its disk when it starts, and what its Raft core begins with.
 
     `entries` follow `base` without a gap, and `base` <= `applied`.
     """
 
     hard: HardState
     base: LogId
-    """The last compacted entry; `ZERO` if none was compacted."""
+    """This is the position of the last entry that compaction has removed from the log, or `ZERO` if none was removed."""
     base_membership: Membership
-    """The membership at `base`."""
+    """This is the group's membership as of the last compacted entry, `base`."""
     entries: tuple[Entry, ...]
     applied: LogId
-    """The position of the state machine's durable state."""
+    """This is the position of the last entry whose effects are in the state machine's state on disk."""
     boot: int = 1
-    """How often the peer has started, this time included."""
+    """This counts how often the peer has started, including this start."""
     needs_snapshot: bool = False
-    """The peer has no state at `applied`, which is the base. It keeps its log and votes, but it applies nothing until
-    it has got a snapshot. It leads only if no other peer can."""
+    """This is true if the peer has lost the state machine's state; `applied` is then the log's base. The peer keeps its log
+    and still votes, but applies nothing until it has received a snapshot. It leads only if no other peer can."""
     clean: bool = True
-    """The peer had stopped in good order."""
+    """This is true if the peer's last run ended with a clean shutdown, and not with a crash."""
     repaired: tuple[str, ...] = ()
-    """What was damaged and how it was repaired, one line each."""
+    """These lines say what this start found damaged on the disk and how it was repaired, one line for each repair."""
 
 
 class Shortage(StrEnum):
-    """The reasons in `NotTaken.why` that decide a client's reply. Programs compare them with these strings."""
+    """These are the reasons for refusing an operation (`NotTaken.why`) on which the reply to a client depends. Programs
+    compare the reasons with these strings, so the strings must not change."""
 
     BUSY = "busy"
-    """Too many operations wait."""
+    """The operation was refused because too many others are waiting."""
     NO_SPACE = "no space"
     """The disks are nearly full, and the operation needs more space."""
 
@@ -255,8 +272,8 @@ class Shortage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReplacementRefused:
-    """The group does not accept a replacement, or another change of its members. `why` is one line. If `later`,
-    another try may succeed."""
+    """This result says that the group does not accept the replacement of a peer, or another change of its members. `why`
+    gives the reason in one line. If `later` is true, another try may succeed."""
 
     why: str
     later: bool = True
@@ -267,8 +284,8 @@ REPAIRED = "repaired: "
 
 
 class RaftRole(IntEnum):
-    """The role of a peer in its term (section 5.1). A pre-candidate asks whether it could win, before it starts a
-    term."""
+    """This is the role that a peer has in its current term (section 5.1). A pre-candidate asks whether it could win an
+    election, before it starts a new term."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1
