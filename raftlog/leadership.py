@@ -329,7 +329,7 @@ def _time_link(progress: Progress, received: int, now: float) -> None:
     """
     if progress.inflight_bytes <= MEASURED_BYTES:
         return
-    if arrived := [one for one in progress.inflight if progress.timed < one.last <= received]:
+    if arrived := [append for append in progress.inflight if progress.timed < append.last <= received]:
         newest = arrived[-1]
         progress.timed = newest.last
         progress.window.took(newest.behind_bytes + newest.size_bytes, now - newest.at)

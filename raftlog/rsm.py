@@ -448,10 +448,10 @@ class Maintenance:
         other peers. Their size is not known, so they will be deleted."""
         with self._node.log.engine.read() as txn:
             try:
-                found = next(txn.scan("entries"), None)
+                first_row = next(txn.scan("entries"), None)
             except CorruptRecord as error:
                 return int.from_bytes(error.key, "big")
-        return int.from_bytes(found[0], "big") if found else self._node.core.state.log.base.index + 1
+        return int.from_bytes(first_row[0], "big") if first_row else self._node.core.state.log.base.index + 1
 
     def flushing_s(self) -> float:
         """Return for how many seconds the present write of effects to state/ has been running, or 0 if there is none."""

@@ -213,19 +213,19 @@ def write_hard(txn: WriteTxn, hard: HardState) -> None:
 def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
     """Read both copies of the hard state (term and vote). Return the readable ones, and an error for each damaged one. Two
     copies that differ also give an error."""
-    found, wrong = [], []
+    copies, errors = [], []
     for table, key in (("meta", b"hard"), ("journal", HARD_COPY)):
         try:
             payload = txn.get(table, key)
             if payload is not None:
-                found.append(unpack_hard_state(loads_stored(payload)))
+                copies.append(unpack_hard_state(loads_stored(payload)))
         except CodecError as error:
-            wrong.append(CorruptRecord(table, key, str(error)))
+            errors.append(CorruptRecord(table, key, str(error)))
         except CorruptRecord as error:
-            wrong.append(error)
-    if len(found) == 2 and found[0] != found[1]:
-        wrong.append(CorruptRecord("meta", b"hard", "its two copies differ"))
-    return found, wrong
+            errors.append(error)
+    if len(copies) == 2 and copies[0] != copies[1]:
+        errors.append(CorruptRecord("meta", b"hard", "its two copies differ"))
+    return copies, errors
 
 
 def went_back(hard: HardState) -> bool:
@@ -240,20 +240,20 @@ def went_back(hard: HardState) -> bool:
 def read_hard(txn: ReadTxn) -> HardState:
     """Read the peer's hard state (term and vote) from log/. If its two copies differ, the newer one counts. Raises
     `HardStateLost` if no copy is readable."""
-    found, wrong = hard_copies(txn)
-    if not found:
-        why = wrong[0].why if wrong else "missing"
+    copies, errors = hard_copies(txn)
+    if not copies:
+        why = errors[0].why if errors else "missing"
         raise HardStateLost(f"record meta/hard, the hard state, and its copy are unreadable ({why})")
-    newest = max(found, key=lambda hard: (hard.term, hard.vote is not None, hard.highest, hard.commit))
-    if len(found) == 1:
+    newest = max(copies, key=lambda hard: (hard.term, hard.vote is not None, hard.highest, hard.commit))
+    if len(copies) == 1:
         return newest
-    recovering = any(hard.mode is Mode.RECOVERING for hard in found)
+    recovering = any(hard.mode is Mode.RECOVERING for hard in copies)
     return replace(
         newest,
-        commit=max(hard.commit for hard in found),
-        mode=Mode.RECOVERING if recovering else min(hard.mode for hard in found),
-        recover_to=ZERO if any(map(went_back, found)) else max(hard.recover_to for hard in found),
-        highest=max(hard.highest for hard in found),
+        commit=max(hard.commit for hard in copies),
+        mode=Mode.RECOVERING if recovering else min(hard.mode for hard in copies),
+        recover_to=ZERO if any(map(went_back, copies)) else max(hard.recover_to for hard in copies),
+        highest=max(hard.highest for hard in copies),
     )
 
 
@@ -362,19 +362,19 @@ def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tu
     This also finds compacted entries that are still on disk. No entries are returned if `first` or the entry before it is
     missing. Raises `CorruptRecord` or `CorruptLog` at a bad entry.
     """
-    found: list[Entry] = []
+    entries: list[Entry] = []
     prev, size = ZERO, 0
     for entry in read_entries(txn, max(first - 1, 1)):
         if entry.id.index == first - 1:
             prev = entry.id
-        elif entry.id.index != first + len(found) or prev.index != first - 1:
+        elif entry.id.index != first + len(entries) or prev.index != first - 1:
             break
         else:
-            found.append(entry)
+            entries.append(entry)
             size += entry.size_bytes
-            if len(found) >= entries_max or size >= bytes_max:
+            if len(entries) >= entries_max or size >= bytes_max:
                 break
-    return prev, tuple(found)
+    return prev, tuple(entries)
 
 
 def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:

@@ -160,7 +160,7 @@ class Membership:
         if list(self.voters) != sorted(self.voters) or list(self.learners) != sorted(self.learners):
             raise ValueError("the members are not sorted by id")
         object.__setattr__(self, "next_id", max(self.next_id, max(ids, default=-1) + 1))
-        object.__setattr__(self, "additions", tuple(one for one in self.additions if one.id in ids))
+        object.__setattr__(self, "additions", tuple(addition for addition in self.additions if addition.id in ids))
         object.__setattr__(self, "peers", tuple(ids))
         object.__setattr__(self, "voting", tuple(ids[: len(self.voters)]))
         object.__setattr__(self, "quorum", len(self.voters) // 2 + 1)
@@ -180,12 +180,12 @@ class Membership:
 
     def addition_of(self, peer: PeerId) -> Addition | None:
         """Return the recorded request that has added this member, or None if there is no such record."""
-        return next((one for one in self.additions if one.id == peer), None)
+        return next((addition for addition in self.additions if addition.id == peer), None)
 
     @property
     def awaited(self) -> dict[PeerId, str]:
         """Return, for each learner whose addition is recorded, the address that was given when it was added."""
-        return {one.id: one.address for one in self.additions if not self.is_voter(one.id)}
+        return {addition.id: addition.address for addition in self.additions if not self.is_voter(addition.id)}
 
     def incarnation_of(self, peer: PeerId) -> int | None:
         """Return the incarnation (disk number) that this member must have, or None if `peer` is not a member."""
