@@ -332,7 +332,7 @@ class RaftCore:
         return leadership.propose(state, state.role, items, now)
 
     def proposal_room_bytes(self) -> int:
-        """Return how many more bytes of proposals a leader accepts now. There will be more room when entries are committed."""
+        """Return how many more bytes of proposals a leader accepts now. Committing entries makes more room."""
         return leadership.proposal_room_bytes(self.state)
 
     def read(self, token: Any, now: float) -> None:
