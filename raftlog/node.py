@@ -563,7 +563,8 @@ class Node:
         if core.state.stalled:
             self.fatal(StorageStalled(f"{StorageStalled.WORDS} {core.state.config.storage_stall_s} s"))
         self._look_at_role()
-        self.time.store_if_due()
+        if (now := self.clock()) >= self.time.next_check:
+            self.time.check_stored_time(now)
         self.maintenance.work()
         self._in_turn = False
 

@@ -65,7 +65,8 @@ class NodeTime:
         self._alarm_proposed = False
         self._leadership: Leader | None = None
         """This is the leader role for which the group's clock was last started. Each new role starts the clock again."""
-        self._next_check = float("-inf")
+        self.next_check = float("-inf")
+        """From this time on, on the node's clock, a turn of the node's loop must call `check_stored_time`."""
 
     # --- the time ----------------------------------------------------------------------------------------------------
 
@@ -91,19 +92,17 @@ class NodeTime:
 
     def note_save(self, now: float) -> None:
         """Postpone the next check of the stored time, because a save of the log has just ended, and saves store the time."""
-        self._next_check = now + TIME_CHECK_S
+        self.next_check = now + TIME_CHECK_S
 
-    def store_if_due(self) -> None:
-        """Store the group's time if the stored one is outdated and the log has not been saved for a while. The node calls
-        this in each turn of its loop.
+    def check_stored_time(self, now: float) -> None:
+        """Store the group's time if the stored one is outdated. The node calls this when its clock has reached `next_check`.
 
         Each save of the log stores the time too. A separate commit would delay the saves, so there is one only when they
         have paused.
         """
         node = self._node
-        now = node.clock()
-        if now >= self._next_check and node.log.busy_since is None:
-            self._next_check = now + TIME_CHECK_S
+        if node.log.busy_since is None:
+            self.next_check = now + TIME_CHECK_S
             state, rsm = node.core.state, node.rsm
             usable = not (state.needs_snapshot or state.no_space) and state.installing is None
             alarm = rsm.machine.alarm(rsm.overlay) if usable else None
