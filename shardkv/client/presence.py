@@ -70,6 +70,10 @@ class Presence(Generic[C]):
             present.background.close()
         self.is_kept = True  # only now: after Ctrl-C in here, `__del__` still has to close it
 
+    def __getstate__(self) -> dict[str, object]:
+        """Leave out all that is open, so a pickled copy opens its own client at its first call."""
+        return {**vars(self), "_by_process": {}, "is_kept": self._is_closed}
+
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """In a cycle of garbage, other finalizers may run after this one, and use the client. A new object is no part of that
         garbage, so it lives until they all have run. At the exit, the loop has ended, and globals may be gone."""

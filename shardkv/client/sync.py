@@ -139,7 +139,8 @@ class SyncClient:
     """The calls of `Client`, for any number of threads at once. Each call blocks its thread. Ctrl-C ends it.
 
     The client connects with the first call. A forked process connects again by itself, with its own session. So a
-    server may make one client before it forks its workers, and also its locks, watches and scans.
+    server may make one client before it forks its workers, and also its locks, watches and scans. A client can also be
+    pickled, for example as an argument for a `multiprocessing` worker. The copy is a new client with the same options.
 
     It works until all functions of `atexit` have run. It is closed when it holds no lock, and neither it nor one of its
     locks, watches and scans can be reached any more.
