@@ -53,6 +53,7 @@ from lmdb import verify as lmdb_verify
 
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, has_owner, inheriting_owner
 from shardkv.store.engine import CannotOpen, DamagedFile, FormatMismatch
+from shardkv.store.inherited import beside_abandoned
 from shardkv.store.map_size import reader_size
 
 # --- the length of the file ------------------------------------------------------------------------------------------
@@ -335,7 +336,7 @@ _LEAST_MAP_BYTES = 10 << 20
 def open_to_read(path: Path, tables: int = 0, *, lock: bool = True, growing: bool) -> Any:
     """LMDB's environment, read-only. `growing`: another process writes to it. Raises `lmdb.Error` or `OSError`."""
     map_bytes = reader_size((path / DATA_FILE).stat().st_size) if growing else _LEAST_MAP_BYTES
-    with inheriting_owner(path / LOCK_FILE):
+    with inheriting_owner(path / LOCK_FILE), beside_abandoned(path):
         return lmdb.open(
             bytes(path),
             map_size=map_bytes,

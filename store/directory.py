@@ -16,7 +16,7 @@ from pathlib import Path
 from zlib import crc32
 
 from shardkv.store.engine import CannotOpen
-from shardkv.store.process_local import ProcessLocal
+from shardkv.store.process_local import ProcessLocal, file_identity
 
 try:
     import fcntl
@@ -33,19 +33,20 @@ OWNER_FILE = "owner.lock"
 _RANGE = struct.Struct("hhqqi0q")
 
 
-def _forked(owners: set[int]) -> None:
+def _forked(owners: dict[int, object]) -> None:
     """Leave the locks to the parent. They would last as long as this process has copies of their descriptors."""
-    for owner in owners:
-        os.close(owner)
+    for owner, identity in owners.items():
+        if file_identity(owner) == identity:
+            os.close(owner)
 
 
-_owned = ProcessLocal(set[int], _forked)
-"""The locks of this process, by their descriptors."""
+_owned = ProcessLocal(dict[int, object], _forked)
+"""The locks of this process, by their descriptors, each with its `file_identity`."""
 
 
 def owned(handle: int) -> int:
     """Let forked processes close their copy of this descriptor. Close it with `end_ownership`."""
-    _owned().add(handle)
+    _owned()[handle] = file_identity(handle)
     return handle
 
 
@@ -78,8 +79,7 @@ def take_ownership(path: Path) -> int:
     except (OSError, CannotOpen):
         os.close(owner)
         raise
-    _owned().add(owner)
-    return owner
+    return owned(owner)
 
 
 LOOKS_S = 5.0
@@ -142,7 +142,7 @@ def locked_by_others(handle: int, start: int, length: int) -> bool:
 def end_ownership(owner: int) -> None:
     """Give the lock back. In a forked process this does nothing."""
     if owner in _owned():
-        _owned().discard(owner)
+        del _owned()[owner]
         os.close(owner)
 
 

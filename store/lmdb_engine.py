@@ -78,7 +78,6 @@ _SHORT_BYTES = 2048  # a record with so much payload fits into one page
 _ROW_BYTES = 16  # what a row takes in its page, beside key and payload
 _DAMAGE = (lmdb.CorruptedError, lmdb.InvalidError, lmdb.PageNotFoundError, lmdb.PanicError)
 _open: dict[Path, LmdbEngine] = {}  # for writing. A forked process also finds what its parent had open
-_INHERITED_CLOSE_S = 5.0
 _ENDED: dict[str, Any] = {}  # stands for the tables of a transaction that has ended
 
 
@@ -333,10 +332,11 @@ class LmdbEngine:
             locks = undo.enter_context(ExitStack())
             locks.callback(end_ownership, take_ownership(path))
             if before is not None:
-                before._leave_to_parent()  # the parent has given up the lock
+                before._abandon()  # the parent has given up the lock
             _finish_shrinking(path)
             short = check_pages(path)
             env = _open_env(path, len(tables), map_size_bytes, create=False)
+            inherited.pin(env, locks)
             undo.callback(env.close)
             env.begin().abort()
             hold_lmdb_locks(path, locks)
@@ -609,13 +609,8 @@ class LmdbEngine:
             self.close()
         return True
 
-    def _leave_to_parent(self) -> None:
-        """In a forked process that is about to open the database itself."""
-        _close_inherited(self._env, self.path)
-
     def _abandon(self) -> None:
-        """See `shardkv.store.inherited`."""
-        inherited.pin(self._env)
+        """Forget the parent's engine in a forked process, without closing it. See `shardkv.store.inherited`."""
         inherited.abandoned.add(self._real)
         del _open[self._real]
 
@@ -662,19 +657,6 @@ def _make(
         sync_directory(path)
     except (lmdb.Error, OSError) as error:
         raise CommitFailed(f"{path} could not be filled: {_words(error)}") from error
-
-
-def _close_inherited(env: Any, path: Path) -> None:
-    """Close what the parent had open at the fork: LMDB opens nothing twice in a process. It first waits for the calls of
-    the parent's other threads, and those never end here. Then this raises `CannotOpen`."""
-    closing = threading.Thread(target=env.close, name="shardkv close", daemon=True)
-    closing.start()
-    closing.join(_INHERITED_CLOSE_S)
-    if closing.is_alive():
-        raise CannotOpen(
-            f"{path} was in use by another thread when this process was forked: open it in a process that is not forked, "
-            "or fork before the first call"
-        )
 
 
 def _open_env(

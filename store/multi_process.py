@@ -215,9 +215,6 @@ class MultiProcessEngine(LmdbEngine):
         _open[real] = engine
         return engine
 
-    def _leave_to_parent(self) -> None:
-        self._abandon()
-
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
         """See `Engine.write`."""

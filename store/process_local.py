@@ -3,6 +3,9 @@
 C code, such as uWSGI, forks without the hooks of `os.register_at_fork`. So this state is found by the process id, and the
 hook only makes a child let go of its parent's files earlier than at its first call. There is no lock (see the rule of
 `shardkv.client.loop`).
+
+By that first call, the child may have closed the descriptors that it inherited, and opened its own files under the same
+numbers. So whoever lets go of a descriptor must first check that it is still the same file (`file_identity`).
 """
 
 from __future__ import annotations
@@ -28,6 +31,15 @@ class ProcessLocal(Generic[T]):
         values = notice_fork()
         value: T = values[self] if self in values else values.setdefault(self, self._make())
         return value
+
+
+def file_identity(descriptor: int) -> tuple[int, int] | None:
+    """Return the device and the inode of an open file or socket, or None if the descriptor is closed."""
+    try:
+        status = os.fstat(descriptor)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
 
 
 def notice_fork() -> dict[ProcessLocal[Any], Any]:

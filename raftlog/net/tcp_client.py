@@ -8,8 +8,9 @@ something cannot be sent soon, a message to a peer is dropped, and a call fails.
 from __future__ import annotations
 
 import os
+import socket
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -325,13 +326,17 @@ class _Call:
             self.task, self.deadline = None, float("inf")
 
 
-def disown(descriptor: int) -> None:
-    """In a forked process: replace a socket of the parent by another file. It is not closed, because parent and child
-    share the event queue that it is registered in."""
-    if descriptor >= 0:
-        nothing = os.open(os.devnull, os.O_RDWR)
-        os.dup2(nothing, descriptor, inheritable=False)
-        os.close(nothing)
+def disown(inherited: socket.socket | trio.socket.SocketType, local_addresses: Container[object]) -> None:
+    """Give up a socket of the parent in a forked process, so that nothing closes its descriptor later.
+
+    The descriptor is replaced by another file. It is not closed, because parent and child share the event queue that it is
+    registered in. If it has none of these local addresses, the program has reused its number, and it is left alone."""
+    with suppress(OSError):  # it is closed, or no socket
+        if inherited.getsockname() in local_addresses:
+            nothing = os.open(os.devnull, os.O_RDWR)
+            os.dup2(nothing, inherited.fileno(), inheritable=False)
+            os.close(nothing)
+    inherited.detach()
 
 
 class _Connection:
@@ -368,6 +373,8 @@ class _Connection:
         self.forked = False
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
+        self.local_address: object = None
+        """The address of this end of the stream, by which a forked process recognizes the socket."""
         self.limits = PROTOCOL_LIMITS
         self.has_signs = True
         self._deframer = Deframer()
@@ -377,7 +384,7 @@ class _Connection:
         """In a forked process: stop using the socket, which belongs to the parent."""
         self.forked = True
         if self.stream is not None:
-            disown(self.stream.socket.fileno())
+            disown(self.stream.socket, [self.local_address])
 
     def put(self, number: int, data: bytes) -> None:
         """Queue a request."""
@@ -699,7 +706,7 @@ class TcpRpcClient:
                 cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"
-                connection.stream = stream
+                connection.local_address, connection.stream = stream.socket.getsockname(), stream
                 if cluster != self._cluster:  # of two servers dialled at once the first has decided
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"

@@ -314,7 +314,7 @@ class SharedRpcClient(TcpRpcClient):
             for wire in wires:
                 wire.why = "this process was forked"
             for one in (*self.copies, *(wire.socket for wire in wires)):
-                disown(one.fileno())
+                disown(one, [wire.connection.local_address for wire in wires])
 
     # --- in the loop -------------------------------------------------------------------------------------------------
 

@@ -29,8 +29,9 @@ class AsyncioDriver:
         self._loop = asyncio.get_running_loop()
         self._can_watch = True
         self._held: dict[Peer, Wire] = {}
-        self._copies: dict[Wire, socket.socket] = {}
-        """Of the sockets that the loop watches. Another thread closes the original, and its number may be used again."""
+        self._copies: dict[Wire, tuple[socket.socket, int]] = {}
+        """Copies of the sockets that the loop watches: another thread closes the original, and its number may be used again.
+        Each has its descriptor beside it, because a fork detaches the copy."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
         self._queue: list[_AsyncioCall] = []
@@ -118,7 +119,8 @@ class AsyncioDriver:
 
     def _watch(self, wire: Wire) -> bool:
         with suppress(OSError):  # no file can be opened
-            self._copies[wire] = copy = wire.socket.dup()
+            copy = wire.socket.dup()
+            self._copies[wire] = copy, copy.fileno()
             self._rpc.copies.add(copy)
             try:
                 self._loop.add_reader(copy.fileno(), self._read, wire)
@@ -140,9 +142,10 @@ class AsyncioDriver:
             self._give_back(wire)
 
     def _forget(self, wire: Wire) -> None:
-        if (copy := self._copies.pop(wire, None)) is not None:
+        if wire in self._copies:
+            copy, descriptor = self._copies.pop(wire)
             if self._can_watch:
-                self._loop.remove_reader(copy.fileno())
+                self._loop.remove_reader(descriptor)
             self._rpc.copies.discard(copy)
             copy.close()
 

@@ -21,7 +21,7 @@ from typing import Any, cast
 import trio
 
 from shardkv.errors import leaves
-from shardkv.store.process_local import ProcessLocal
+from shardkv.store.process_local import ProcessLocal, file_identity
 
 now = perf_counter
 """The loop's clock. Any thread may read it, also before the loop runs."""
@@ -51,6 +51,7 @@ class Door:
         self._bell, self._button = socket.socketpair()
         self._bell.setblocking(False)
         self._button.setblocking(False)
+        self._identities = {end: file_identity(end.fileno()) for end in (self._bell, self._button)}
 
     def soon(self, call: Callable[..., object], *args: Any) -> bool:
         """Make a call in the loop, after all earlier ones. It must not raise. False if the loop may have ended before."""
@@ -91,8 +92,10 @@ class Door:
     def leave(self) -> None:
         """Close a door that no loop of this process serves."""
         self._is_shut = True
-        self._bell.close()
-        self._button.close()
+        for end, identity in self._identities.items():
+            if file_identity(end.fileno()) == identity:
+                end.close()
+            end.detach()  # otherwise the number belongs to the program now
 
 
 class SimulatedDoor(Door):

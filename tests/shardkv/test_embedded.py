@@ -179,9 +179,7 @@ def test_a_forked_process_gets_the_folder_when_its_parent_has_closed_it(tmp_path
 FORK_IN_A_COMMIT = """
 import os, signal, sys, threading, shardkv
 from shardkv.peer.kvsrv import WRITE
-from shardkv.store import lmdb_engine
 
-lmdb_engine._INHERITED_CLOSE_S = 0.05
 kv, both, closed = shardkv.open_sync(sys.argv[1]), threading.Barrier(2), os.pipe()
 kv.put("k", b"1")
 WRITE.commit.set("hangs", lambda: (both.wait(), both.wait()))
@@ -190,13 +188,11 @@ both.wait()
 if not os.fork():
     signal.alarm(60)
     os.read(closed[0], 1)
-    # A new thread here may get the id of the one that commits, and LMDB would then not wait. So use up those ids.
+    # A new thread here may get the id of the one that commits, which would hide a wait for it. So use up those ids.
     for _ in range(8):
         threading.Thread(target=threading.Event().wait, daemon=True).start()
-    try:
-        kv.get("k")
-    except shardkv.Unavailable as error:
-        print(error)
+    WRITE.commit.set("goes on", int)
+    print(kv.get("k").value, kv.put("k", b"3"))
     sys.exit()
 both.wait()
 kv.close()
@@ -206,11 +202,11 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 
 
 @pytest.mark.slow
-def test_a_process_that_was_forked_in_a_commit_is_told_so_and_can_exit(tmp_path: Path) -> None:
+def test_a_process_that_was_forked_in_a_commit_gets_the_store_after_its_parent(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", FORK_IN_A_COMMIT, str(tmp_path)], capture_output=True, text=True)
-    assert (done.returncode, "when this process was forked" in done.stdout) == (0, True), done.stderr
+    assert (done.returncode, done.stdout) == (0, "b'2' 3\n"), done.stderr
     with shardkv.open_sync(tmp_path) as kv:
-        assert kv.get("k") == (b"2", 2)
+        assert kv.get("k") == (b"3", 3)
 
 
 # --- trouble ---------------------------------------------------------------------------------------------------------

@@ -327,8 +327,10 @@ def test_an_owner_that_copies_its_files_keeps_its_snapshot_beside_any_reader(pat
 def test_a_closed_engine_leaves_no_lock_even_if_another_process_has_its_descriptors(path: Path) -> None:
     before = set(directory._owned())
     with opened(path):
-        copies = [os.dup(one) for one in directory._owned() - before if (path / "lock.mdb").samefile(f"/dev/fd/{one}")]
-    assert directory._owned() == before
+        copies = [
+            os.dup(one) for one in set(directory._owned()) - before if (path / "lock.mdb").samefile(f"/dev/fd/{one}")
+        ]
+    assert set(directory._owned()) == before
     with (path / "lock.mdb").open("r+b") as file, os.fdopen(*copies):
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
