@@ -54,6 +54,8 @@ from lmdb import verify as lmdb_verify
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, has_owner, inheriting_owner
 from shardkv.store.engine import CannotOpen, DamagedFile, FormatMismatch
 from shardkv.store.inherited import beside_abandoned
+from shardkv.store.lock_file import GENERATION as GENERATION
+from shardkv.store.lock_file import prepare_lock_file
 from shardkv.store.map_size import reader_size
 
 # --- the length of the file ------------------------------------------------------------------------------------------
@@ -326,9 +328,6 @@ def failed_commit(path: Path) -> int | None:
 # --- copying ---------------------------------------------------------------------------------------------------------
 
 
-GENERATION = 0
-"""LMDB 0.9. This number is a part of the stamp."""
-
 _LEAST_MAP_BYTES = 10 << 20
 """py-lmdb's default. LMDB raises it to the size of the data."""
 
@@ -337,6 +336,8 @@ def open_to_read(path: Path, tables: int = 0, *, lock: bool = True, growing: boo
     """LMDB's environment, read-only. `growing`: another process writes to it. Raises `lmdb.Error` or `OSError`."""
     map_bytes = reader_size((path / DATA_FILE).stat().st_size) if growing else _LEAST_MAP_BYTES
     with inheriting_owner(path / LOCK_FILE), beside_abandoned(path):
+        if lock:
+            prepare_lock_file(path)
         return lmdb.open(
             bytes(path),
             map_size=map_bytes,

@@ -71,7 +71,7 @@ def take_ownership(path: Path) -> int:
         _lock(owner)
         if not os.path.samestat(os.fstat(owner), (path / OWNER_FILE).stat()):  # it may have waited for a migration
             raise CannotOpen(f"{path} was replaced while this process waited for it: start again")
-        os.ftruncate(owner, os.write(owner, b"%d\n" % os.getpid()))  # in this order it works on a full disk
+        _write_process_id(owner)
     except BlockingIOError:
         in_use = _in_use(path, owner)
         os.close(owner)
@@ -80,6 +80,17 @@ def take_ownership(path: Path) -> int:
         os.close(owner)
         raise
     return owned(owner)
+
+
+def _write_process_id(owner: int) -> None:
+    """Overwrite first and cut then, which needs no space on most file systems. On a full Btrfs, the id is left out."""
+    try:
+        length = os.write(owner, b"%d\n" % os.getpid())
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        length = 0
+    os.ftruncate(owner, length)
 
 
 LOOKS_S = 5.0

@@ -37,6 +37,7 @@ from shardkv.store.data_file import (
     check_structure,
     note_failure,
     open_to_read,
+    prepare_lock_file,
     read_file_sizes,
 )
 from shardkv.store.directory import (
@@ -47,6 +48,7 @@ from shardkv.store.directory import (
     inheriting_owner,
     locked_directory,
     make_directory,
+    places_of,
     sync_directory,
     sync_file,
     take_ownership,
@@ -76,6 +78,7 @@ SHRINK = durable_step("shrink", "the file is replaced by a copy without free pag
 
 _SHORT_BYTES = 2048  # a record with so much payload fits into one page
 _ROW_BYTES = 16  # what a row takes in its page, beside key and payload
+_BOOKKEEPING_BYTES = 16 << 10  # what a file system may count for a file beside its data
 _DAMAGE = (lmdb.CorruptedError, lmdb.InvalidError, lmdb.PageNotFoundError, lmdb.PanicError)
 _open: dict[Path, LmdbEngine] = {}  # for writing. A forked process also finds what its parent had open
 _ENDED: dict[str, Any] = {}  # stands for the tables of a transaction that has ended
@@ -283,6 +286,12 @@ class LmdbEngine:
                 ) from None
         self._page_size_bytes: int = env.stat()["psize"]
         self._size_bytes = 0
+        self._identities = None if locks is None else _identities(path)
+        self.most_spare_bytes: int | None = None
+        """If it is set, a commit that leaves far more than this allocated beyond the last page gives the rest back."""
+        self.closed_spare_bytes: Callable[[int], int] | None = None
+        """If it is set, the last writer to close gives spare space back. It computes what stays from `used_bytes`."""
+        self._trimmed_at_bytes = 0
 
     # --- creating and opening ------------------------------------------------------------------------------------
 
@@ -457,6 +466,28 @@ class LmdbEngine:
             note_failure(self.path, number)
             raise CommitFailed(f"a commit to {self.path} failed: {_words(error)}") from error
         self._lengthen()
+        if (spare := self.most_spare_bytes) and self._size_bytes >= self._trimmed_at_bytes + spare // 2:
+            self._trimmed_at_bytes = self._size_bytes
+            self._trim(self._size_bytes + spare, spare)
+
+    def _trim(self, length_bytes: int, tolerance_bytes: int) -> None:
+        """Free the disk space beyond this length, if there is more of it than the tolerance.
+
+        The caller must exclude all writers: a commit between `fstat` and `ftruncate` would lose its pages. The file never
+        gets shorter, so a crash in here is harmless. It is first extended over the space that stays, because `ftruncate`
+        frees all beyond the end, and another program could take that space before it is allocated again."""
+        with suppress(OSError), (self.path / DATA_FILE).open("r+b", buffering=0) as file:
+            status = os.fstat(file.fileno())
+            length_bytes = max(length_bytes, status.st_size)
+            # The caller's locks say nothing about files that have replaced the open ones.
+            if status.st_blocks * 512 > length_bytes + tolerance_bytes and _identities(self.path) == self._identities:
+                file.truncate(length_bytes)
+                file.truncate(length_bytes)  # only a call that does not extend the file frees space
+
+    def _trim_for_closing(self, spare_bytes: Callable[[int], int]) -> None:
+        """Give space back after LMDB has closed the files, while this engine still has its locks."""
+        used = read_file_sizes(self.path).needed_bytes
+        self._trim(used + spare_bytes(used), _BOOKKEEPING_BYTES)
 
     def _lengthen(self) -> None:
         """Extend the file to its full length (see `shardkv.store.data_file`). The new part is a hole in the file and
@@ -628,8 +659,14 @@ class LmdbEngine:
             self._env.close()
             if self._locks is not None:
                 _open.pop(self._real, None)
-                self._locks.close()
-                self._locks = None
+                with self._locks, suppress(OSError, StoreError):
+                    self._locks = None
+                    if self.closed_spare_bytes is not None:
+                        self._trim_for_closing(self.closed_spare_bytes)
+
+
+def _identities(path: Path) -> list[tuple[int, int]]:
+    return [(status.st_dev, status.st_ino) for status in map(os.stat, places_of(path))]
 
 
 def _finish_shrinking(path: Path) -> None:
@@ -665,6 +702,7 @@ def _open_env(
     if any("\ud800" <= character <= "\udfff" for character in str(path)):  # py-lmdb would raise `UnicodeEncodeError`
         raise CannotOpen(f"{str(path)!r}: the path of a database must be valid UTF-8: use another name")
     with inheriting_owner(path / DATA_FILE, path / LOCK_FILE), inherited.beside_abandoned(path):
+        prepare_lock_file(path)
         return lmdb.open(
             str(path),
             map_size=map_size_bytes,

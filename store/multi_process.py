@@ -35,25 +35,31 @@ from shardkv.store.directory import (
     end_ownership,
     has_sharers,
     hold_lmdb_locks,
+    lock_range,
     locked_by_others,
     owned,
     share_ownership,
     whose,
 )
 from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
+from shardkv.store.lmdb_engine import MAX_READERS as DEFAULT_READERS
 from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _opening
+from shardkv.store.lock_file import prepare_lock_file, shrink_lock_file
 from shardkv.store.map_size import map_size
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp
 from shardkv.store.writer import CLOSE_S
 
 MAX_READERS = 4096
 """Of all processes together. A process keeps one or two slots, and uses one more for each further concurrent read."""
+CLOSED_READERS = 256
+"""The table of readers of a closed database keeps space for this many. They must do if it is opened on a full disk."""
 READER_CHECK_WRITES = 64
 """After so many of its writes, a process frees the slots of dead readers. Until then they keep pages from being reused."""
 ASK_S = 0.05
 """How often an opener that waits asks whether it is still wanted."""
 
 _PID_BYTES, _SCRATCH, _READER_BYTES = 20, 512, 64
+_CLOSED_OWNER_BYTES = 4096
 _REMOTE = (
     "nfs",
     "cifs",
@@ -116,8 +122,8 @@ def _open_directory(path: Path) -> int:
 
 
 @contextmanager
-def write_lock(path: Path, keep_waiting: Callable[[], bool]) -> Iterator[None]:
-    """Hold the write lock. Raises `OSError`, or `CannotOpen` as soon as `keep_waiting` returns False."""
+def write_lock(path: Path, keep_waiting: Callable[[], bool] | None) -> Iterator[None]:
+    """Hold the write lock. Raises `OSError`, or `CannotOpen` as soon as `keep_waiting` returns False. None does not wait."""
     handle = _open_directory(path)
     try:
         if not _locked(handle, keep_waiting):
@@ -128,7 +134,7 @@ def write_lock(path: Path, keep_waiting: Callable[[], bool]) -> Iterator[None]:
         end_ownership(handle)
 
 
-def _locked(handle: int, keep_waiting: Callable[[], bool]) -> bool:
+def _locked(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
     """`flock` has no timeout, and polling would starve behind busy writers. So another thread waits, with a copy of the
     descriptor. If the caller has closed its own by then, closing the copy frees the lock again."""
 
@@ -142,6 +148,8 @@ def _locked(handle: int, keep_waiting: Callable[[], bool]) -> bool:
         with suppress(BlockingIOError):
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return True
+        if keep_waiting is None:
+            return False
         ended = threading.Event()
         threading.Thread(target=wait, args=(ended, owned(os.dup(handle))), name="shardkv lock", daemon=True).start()
         while not ended.wait(ASK_S):
@@ -168,6 +176,7 @@ class MultiProcessEngine(LmdbEngine):
         """The descriptor of owner.lock."""
         self.waiting: dict[int, float] = {}
         """The threads that wait for the write lock, and since when by `time.monotonic`."""
+        self._lmdb_locks = ExitStack()
         self._writes = count(1)
         self._failed_file = str(path / FAILED_FILE)
         self._close_s = CLOSE_S
@@ -198,16 +207,14 @@ class MultiProcessEngine(LmdbEngine):
             # py-lmdb takes the mutex of LMDB's table of readers while holding the GIL. A process that was stopped with that
             # mutex would freeze all others. A spare transaction keeps its slot, so the usual read does not need the mutex.
             map_bytes = _agreed_map_bytes(path, owner, is_first)
-            with suppress(OSError), (path / LOCK_FILE).open("r+b") as table:
-                # LMDB writes it through a map. On a full disk, the first use of a page without space would kill the process.
-                os.posix_fallocate(table.fileno(), 0, _READER_BYTES * (MAX_READERS + 2))
-            env = _open_env(path, len(tables), map_bytes, create=False, readers=MAX_READERS, spare=1)
+            readers = _allocate_readers(path) if is_first else DEFAULT_READERS
+            env = _open_env(path, len(tables), map_bytes, create=False, readers=readers, spare=1)
             inherited.pin(env, locks)
             undo.callback(env.close)
             env.reader_check()
             env.begin().abort()
-            hold_lmdb_locks(path, locks, owner)
             engine = cls(path, env, tables, locks, owner)
+            hold_lmdb_locks(path, locks.enter_context(engine._lmdb_locks), owner)
             with engine.read() as txn:
                 check_stamp(expected, read_stamp(txn, str(path)), str(path))
             engine._directory = _open_directory(path)
@@ -254,6 +261,20 @@ class MultiProcessEngine(LmdbEngine):
         super().close()
         self._close_directory()
 
+    def _trim_for_closing(self, spare_bytes: Callable[[int], int]) -> None:
+        """Give space back only as the last sharer, because the others count on the reserve. Each sharer leaves before it
+        looks for others, so the last one always knows. Whoever else has the write lock then is joining, or trimming too."""
+        self._lmdb_locks.close()
+        lock_range(self.owner, fcntl.F_UNLCK, *SHARERS)
+        if self.has_company():
+            return
+        with write_lock(self.path, None):
+            if not self.has_company():
+                super()._trim_for_closing(spare_bytes)
+                if os.fstat(self.owner).st_size > _CLOSED_OWNER_BYTES:
+                    os.ftruncate(self.owner, _CLOSED_OWNER_BYTES)
+                shrink_lock_file(self.path, _table_bytes(CLOSED_READERS))
+
     def _close_directory(self) -> None:
         """If a thread is using the descriptor, that thread closes it afterwards."""
         if self._pid == os.getpid() and self._using_directory.acquire(blocking=False):
@@ -294,6 +315,23 @@ class MultiProcessEngine(LmdbEngine):
     def cut_scratch(self, length: int) -> None:
         """Drop all after these bytes. The caller holds the write lock. Raises `OSError`."""
         os.ftruncate(self.owner, _SCRATCH + length)
+
+
+def _table_bytes(readers: int) -> int:
+    return _READER_BYTES * (readers + 2)
+
+
+def _allocate_readers(path: Path) -> int:
+    """Let the first sharer allocate the table of readers, and return how many to ask LMDB for. LMDB uses all that fit into
+    the file, so a full disk gets the default. A longer file would have holes (see `shardkv.store.lock_file`)."""
+    prepare_lock_file(path)
+    try:
+        with (path / LOCK_FILE).open("r+b") as table:
+            os.posix_fallocate(table.fileno(), 0, _table_bytes(MAX_READERS))
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return DEFAULT_READERS
+    return MAX_READERS
 
 
 def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:

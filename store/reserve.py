@@ -3,6 +3,10 @@
 The reserve is allocated after the end of `data.mdb`, and does not change the file's length. Commits grow into it, and it is
 refilled while the disk has space. It outlives its process.
 
+Two things give space back (`LmdbEngine._trim`). A commit that outgrows the reserve makes XFS allocate up to the file's size
+again, and XFS keeps that space in a file that has a reserve. And an embedded store that is closed keeps only
+`closed_reserve`. In both cases the reserve that stays becomes a part of the file's length.
+
 **The rule of this module**: a commit begins only if `Reserve.lacks` finds space for it. LMDB does not tell how many pages a
 commit will write, so that is an estimate (`_need`). A commit that fails all the same is fatal.
 
@@ -28,7 +32,15 @@ SLACK_BYTES = 256 << 10
 SCATTERED_BYTES = 24 << 20
 """The most that counts for pages which are copied because a few of their rows change. It is well below the space at which the
 alarm begins: a database that has filled its own disk must still be able to delete."""
+CLOSED_BYTES = 112 << 10
+"""The least reserve of a closed database. A small one needs about half of it to delete its keys one by one."""
+_LEAST_SLACK_BYTES = 16 << 10
 _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
+
+
+def closed_reserve(size_bytes: int, used_bytes: int) -> int:
+    """Return how much of a reserve of `size_bytes` a closed database keeps: enough for a copy of each of its pages."""
+    return min(size_bytes, max(CLOSED_BYTES, used_bytes))
 
 
 def release_reserve(path: Path) -> None:
@@ -42,12 +54,14 @@ def release_reserve(path: Path) -> None:
 class Reserve:
     """Keeps `size_bytes` allocated for an engine that is open for writing. Any thread may call it."""
 
-    def __init__(self, engine: LmdbEngine, size_bytes: int = RESERVE_BYTES) -> None:
-        self._engine, self._size_bytes = engine, size_bytes
+    def __init__(self, engine: LmdbEngine, size_bytes: int = RESERVE_BYTES, *, may_be_small: bool = False) -> None:
+        """`may_be_small` lets a database that has only its `closed_reserve` commit on a full disk."""
+        self._engine, self._size_bytes, self._may_be_small = engine, size_bytes, may_be_small
+        engine.most_spare_bytes = size_bytes
         self._file = engine.path / DATA_FILE
         self._allocates = sys.platform == "linux"
         self._allocated = 0
-        """How much space the file had on the disk at the last look."""
+        """How much space the file had on the disk at the last look, without a surplus that another process may give back."""
         self._low = True
         """The last look could not refill the reserve."""
         self._room()
@@ -61,7 +75,10 @@ class Reserve:
         # Pages that a reader or the last commit holds look free too, so free pages never replace all of the room.
         info = self._engine.info()
         freed = info.free_pages * info.page_size_bytes // 2
-        return max(0, need - freed - room, min(need, self._size_bytes // 4) - room)
+        least = self._size_bytes // 4
+        if self._may_be_small:
+            least = min(least, closed_reserve(self._size_bytes, used) * 3 // 8)
+        return max(0, need - freed - room, min(need, least) - room)
 
     def missing(self) -> int:
         """How many bytes must be freed before the database takes new work, even deletes; 0 if it does. The second half of the
@@ -70,7 +87,11 @@ class Reserve:
 
     def _need(self, txn: WriteTxn, used_bytes: int) -> int:
         new_bytes, copied_bytes = self._engine.written(txn)
-        return max(new_bytes, min(copied_bytes, used_bytes, SCATTERED_BYTES)) + SLACK_BYTES
+        copied_bytes = min(copied_bytes, used_bytes, SCATTERED_BYTES)
+        # A small database has few upper pages and free pages, so it needs less slack.
+        return min(
+            max(new_bytes, copied_bytes) + SLACK_BYTES, new_bytes + copied_bytes + _LEAST_SLACK_BYTES + used_bytes // 8
+        )
 
     def _room(self) -> int:
         """Refill the reserve if the disk allows it. Returns by how many bytes the file can grow."""
@@ -86,6 +107,7 @@ class Reserve:
                 raise
             return sys.maxsize  # the file is gone or closed, which is no lack of space, and others report it
         room = max(0, self._allocated - used) + free
+        self._allocated = min(self._allocated, used + self._size_bytes)
         self._low = room < self._size_bytes
         return room
 

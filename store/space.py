@@ -33,6 +33,7 @@ DISK_ENOUGH_BYTES = int(ALARM_ENDS * DISK_RESERVE_BYTES)
 """With so much free space on the disk, nothing is shrunk."""
 COPY_SPARE_BYTES = 4 << 20
 """So much must stay free beside the copy that shrinking makes."""
+_UNLIMITED_BYTES = 1 << 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +54,9 @@ SEEMS_FULL: list[Callable[[], bool]] = []
 
 
 def disk_free(path: Path) -> int:
-    """The free space on the disk of `path`, in bytes."""
-    free = shutil.disk_usage(path).free
+    """The free space on the disk of `path`, in bytes. A file system that reports no size, such as ramfs, has no limit."""
+    usage = shutil.disk_usage(path)
+    free = usage.free if usage.free or usage.total else _UNLIMITED_BYTES
     return 0 if any(seems_full() for seems_full in SEEMS_FULL) else free
 
 

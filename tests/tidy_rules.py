@@ -37,7 +37,7 @@ TOP_LEVEL = {*HOUSES, "tests", "docs", ".ci"} | {
 
 # The modules that know LMDB: the engine, and the file that it opens. The tests of their house may too: they forge damage.
 LMDB_MODULE = "store/lmdb_engine.py"
-LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/rescue.py", "store/turns.py"}
+LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/lock_file.py", "store/rescue.py", "store/turns.py"}
 # The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
 LMDB_TESTS = (
     "tests/measure/compare_turns.py",

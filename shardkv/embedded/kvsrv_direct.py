@@ -8,6 +8,7 @@ commits, have deadlines, and get the replies for a full disk or a damaged record
 from __future__ import annotations
 
 from collections.abc import Callable, Sized
+from functools import partial
 from struct import Struct
 from typing import Any, Literal
 
@@ -27,7 +28,7 @@ from shardkv.raftlog.storage import read_clock, write_clock
 from shardkv.replies import Versioned
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.reserve import Reserve
+from shardkv.store.reserve import Reserve, closed_reserve
 from shardkv.store.space import SpaceMonitor, shortage
 from shardkv.store.turns import IN_C, SharedEngine
 from shardkv.store.writer import CLOSE_S, ThreadWriter, _Job, _NoSpace
@@ -69,6 +70,7 @@ class Common:
     def __init__(self, engine: LmdbEngine, wall_ms: Callable[[], int], now: Callable[[], float]) -> None:
         """For the two clocks see `GroupClock`."""
         self.engine = engine
+        engine.closed_spare_bytes = partial(closed_reserve, RESERVE_BYTES)
         self.turns = SharedEngine(engine, CLOSE_S)
         self.writable: Engine = self.turns
         """The engine for any number of writer threads."""
@@ -86,7 +88,7 @@ class Common:
 
     def lacks(self, txn: WriteTxn, grows: bool) -> int:
         """How many bytes of the disk must be freed before this may commit. The first call allocates the reserve."""
-        reserve = self._reserve = self._reserve or Reserve(self.engine, RESERVE_BYTES)
+        reserve = self._reserve = self._reserve or Reserve(self.engine, RESERVE_BYTES, may_be_small=True)
         lacks_bytes = reserve.lacks(txn)
         self.safe_bytes = reserve._allocated - RESERVE_BYTES * 7 // 8
         return lacks_bytes or (reserve.missing() if grows and reserve._low else 0)

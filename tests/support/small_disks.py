@@ -30,15 +30,18 @@ while os.getppid() == int(sys.argv[4]):
 
 @contextmanager
 def small_disk(path, kind, mib):
-    """Mount a "tmpfs" or an "ext4" at `path`."""
+    """Mount a "tmpfs", "ramfs", "ext4", "xfs" (at least 300 MiB) or "btrfs" (at least 120 MiB) at `path`."""
     if os.geteuid() or not shutil.which("mount"):
         pytest.skip("needs root, to mount a file system")
     path.mkdir()
     image = path.with_suffix(".image")
-    if kind == "tmpfs":
-        source = ["-t", "tmpfs", "-o", f"size={mib}m,mode=700", "small"]
+    if kind in ("tmpfs", "ramfs"):
+        source = ["-t", kind, "-o", f"size={mib}m,mode=700", "small"]
     else:
-        subprocess.run(["mkfs.ext4", "-q", "-m", "0", "-b", "4096", image, f"{mib}M"], check=True, capture_output=True)
+        with image.open("wb") as file:
+            file.truncate(mib * MIB)
+        options = ["-m", "0", "-b", "4096"] if kind == "ext4" else []
+        subprocess.run([f"mkfs.{kind}", "-q", *options, image], check=True, capture_output=True)
         source = ["-o", "loop", image]
     subprocess.run(["mount", *source, path], check=True)
     try:

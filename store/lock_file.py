@@ -1,0 +1,90 @@
+"""The disk space of LMDB's `lock.mdb`, which holds the table of readers.
+
+Every read writes to this file through a memory map. If the disk has no space for such a write, the kernel kills the process
+(SIGBUS). So the file must own its space, and must be overwritten in place. It holds no data: whoever opens it while no other
+process has it open fills it anew.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import struct
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import lmdb
+
+from shardkv.store.directory import LOCK_FILE
+
+GENERATION = 0
+"""LMDB 0.9. This number is a part of the stamp."""
+LEAST_BYTES = 8 << 10
+"""The size that LMDB gives the file for its default of 126 readers."""
+
+_BTRFS_INFO = 0x8400941F  # BTRFS_IOC_FS_INFO
+_GET_FLAGS, _SET_FLAGS = 0x80086601, 0x40086602  # FS_IOC_GETFLAGS, FS_IOC_SETFLAGS
+_NO_COPY_ON_WRITE = 0x00800000  # FS_NOCOW_FL
+_FLAGS = struct.Struct("I")
+
+
+def prepare_lock_file(path: Path) -> None:
+    """On Btrfs, turn off copy-on-write for the lock file in this directory, and allocate it. Call this before LMDB opens the
+    database. A file that is in use stays as it is. Raises `OSError` only if the disk is too full to open the database."""
+    try:
+        if _is_on_btrfs(path) and not _is_mapped(path):
+            with os.fdopen(os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644), "r+b") as file:
+                _prepare(path, file.fileno())
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise
+
+
+def _prepare(path: Path, handle: int) -> None:
+    [flags] = _FLAGS.unpack(fcntl.ioctl(handle, _GET_FLAGS, bytes(_FLAGS.size)))
+    if not flags & _NO_COPY_ON_WRITE:
+        with _filled_anew(path, handle):
+            os.ftruncate(handle, 0)  # Btrfs accepts the flag only for an empty file
+            fcntl.ioctl(handle, _SET_FLAGS, _FLAGS.pack(flags | _NO_COPY_ON_WRITE))
+            os.posix_fallocate(handle, 0, LEAST_BYTES)
+    elif os.fstat(handle).st_size < LEAST_BYTES:  # an earlier attempt was interrupted
+        os.posix_fallocate(handle, 0, LEAST_BYTES)
+
+
+def shrink_lock_file(path: Path, size_bytes: int) -> None:
+    """Cut the lock file in this directory down to this size. Raises `OSError`, also if another process has it open."""
+    if (path / LOCK_FILE).stat().st_size > size_bytes and not _is_mapped(path):
+        with (path / LOCK_FILE).open("r+b") as file, _filled_anew(path, file.fileno()):
+            file.truncate(size_bytes)
+
+
+@contextmanager
+def _filled_anew(path: Path, handle: int) -> Iterator[None]:
+    """Keep other users of the lock file out during the block, and then let LMDB fill it. Raises `OSError` if it is in use.
+
+    This is the lock that LMDB itself holds while it fills the file. A process that arrives meanwhile waits for the lock, and
+    then trusts what the file holds."""
+    fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)
+    yield
+    with suppress(lmdb.Error):  # the data file is missing or damaged, which the caller finds out
+        lmdb.open(bytes(path), readonly=True, create=False, lib_version=GENERATION).close()
+
+
+def _is_mapped(path: Path) -> bool:
+    """Whether this process has the lock file open. Closing another descriptor of the file would then end LMDB's locks."""
+    return os.fsencode((path / LOCK_FILE).resolve()) + b"\n" in Path("/proc/self/maps").read_bytes()
+
+
+def _is_on_btrfs(path: Path) -> bool:
+    if sys.platform != "linux":
+        return False
+    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        with suppress(OSError):
+            return bool(fcntl.ioctl(handle, _BTRFS_INFO, bytes(1024)))
+        return False
+    finally:
+        os.close(handle)
