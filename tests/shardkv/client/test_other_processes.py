@@ -1,6 +1,6 @@
 """A client that has been used reaches another process: by a fork that closes all descriptors, or in a pickle."""
 
-import pickle
+import pickle  # tidy: it loads only what the test itself has pickled
 
 import pytest
 
