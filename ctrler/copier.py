@@ -14,7 +14,7 @@ from typing import assert_never
 
 import trio
 
-from shardkv.client.rest import Rest
+from shardkv.client.throttle import Throttle
 from shardkv.ctrler.copy_progress import Action, CopyProgress, bytes_of
 from shardkv.ctrler.fan_out import until_error
 from shardkv.ctrler.freeze_limit import FreezeLimit
@@ -40,7 +40,7 @@ class Copier:
         self._page = Window(page_bytes, FIRST_PAGE_BYTES)
         """This adapts the size of a page, the part of a shard that one call copies, to the speed of the copy. All shards
         share it, because their pages wait behind each other."""
-        self._rest, self._live_rest = Rest(), Rest()
+        self._rest, self._live_rest = Throttle(), Throttle()
         """These two throttles make copies pause when a group is busy with clients. One is for frozen shards and one for
         shards that are still served, so that a frozen shard never pauses because of another shard's pages."""
 
@@ -146,7 +146,7 @@ class Copier:
         else:
             copy.page_sent(page, reply.position, reply.staged, self._page.size_bytes)
 
-    async def _throttle(self, copy: CopyProgress, calls: MoveCalls) -> Rest | None:
+    async def _throttle(self, copy: CopyProgress, calls: MoveCalls) -> Throttle | None:
         """Wait until the shard's next page may be sent, so that the copy leaves time for clients and for frozen shards.
         Returns the throttle to which the caller must report that page, or None if the page is not throttled."""
         if copy.action is Action.COPY_LIVE:

@@ -19,7 +19,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.rest import REST_BYTES
+from shardkv.client.throttle import THROTTLED_BYTES
 from shardkv.codes import Code, error
 from shardkv.failures import Log
 from shardkv.limits import WATCH_S
@@ -259,7 +259,7 @@ class GroupServer:
                 if call.method == _WRITE:
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
                         self._count()
-                elif len(operation.command) >= REST_BYTES and self._is_page(operation):
+                elif len(operation.command) >= THROTTLED_BYTES and self._is_page(operation):
                     body = self.page_reply(body)
                 call.reply(body)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.client.rest import REST_BYTES
+from shardkv.client.throttle import THROTTLED_BYTES
 from shardkv.codes import Code, error
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MOVES_AT_ONCE
@@ -92,7 +92,7 @@ async def test_a_source_that_loses_its_notes_too_often_is_copied_frozen(rig, los
 @pytest.mark.parametrize("busy", [None, 1, 2])
 @on_fakes
 async def test_a_copy_rests_as_long_as_its_last_page_took_only_if_one_of_its_groups_is_busy(rig, busy, live):
-    controller = await with_pages(rig, 3, live=live, row=REST_BYTES)
+    controller = await with_pages(rig, 3, live=live, row=THROTTLED_BYTES)
     if busy:
         rig[busy].busy = True
     rig[2].before(InstallChunk, None)
@@ -202,8 +202,8 @@ async def test_of_more_shards_than_move_at_once_a_frozen_one_is_among_the_first(
 
 @on_fakes
 async def test_the_writes_of_the_last_moment_are_sent_after_the_freeze_without_a_rest(rig):
-    controller = await with_pages(rig, 3, row=REST_BYTES)
-    rig[1].before(Freeze, lambda: rig[1].fill(0, 4, REST_BYTES) and setattr(rig[2], "busy", True))
+    controller = await with_pages(rig, 3, row=THROTTLED_BYTES)
+    rig[1].before(Freeze, lambda: rig[1].fill(0, 4, THROTTLED_BYTES) and setattr(rig[2], "busy", True))
     rig[1].after(Freeze, lambda: slowly(rig[2], LiveChunk, 2, 0.5))
     began = trio.current_time()
     assert await controller.move(0, 2) == 2

@@ -17,8 +17,8 @@ from typing import IO, Any, NamedTuple
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
-from shardkv.client.rest import Rest
 from shardkv.client.router import GroupFinder, Router
+from shardkv.client.throttle import Throttle
 from shardkv.codes import Code, is_unknown_method
 from shardkv.errors import Refused, Unavailable, leaves
 from shardkv.limits import MAX_PAGE_BYTES
@@ -76,7 +76,7 @@ class ClusterBackup:
         self._wall_ms = wall_ms
         self._deadline_s = deadline_s
         self._window = Window(page_bytes)
-        self._rest = Rest()
+        self._rest = Throttle()
         self._progress = progress
         self._patience = trio.CancelScope()
         self._furthest = 0

@@ -5,7 +5,7 @@ from io import BytesIO
 import pytest
 import trio
 
-from shardkv.client.rest import REST_BYTES, REST_MAX_S, Rest
+from shardkv.client.throttle import PAUSE_MAX_S, THROTTLED_BYTES, Throttle
 from shardkv.config import shard_of
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
@@ -16,14 +16,14 @@ KEYS = {shard: [key for n in range(200) if shard_of(key := b"k%d" % n, 3) == sha
 
 
 async def test_pages_that_travel_together_rest_together(autojump_clock):
-    rest, begins = Rest(), []
+    rest, begins = Throttle(), []
 
     async def send(seconds):
         for _ in range(2):
             await rest.wait()
             begins.append(began := trio.current_time())
             await trio.sleep(seconds)
-            rest.after(REST_BYTES, began)
+            rest.after(THROTTLED_BYTES, began)
 
     async with trio.open_nursery() as nursery:
         for seconds in (0.5, 0.75):
@@ -31,9 +31,11 @@ async def test_pages_that_travel_together_rest_together(autojump_clock):
     assert begins == [0, 0, 1.5, 1.5]
 
 
-@pytest.mark.parametrize(("size", "took_s", "rest_s"), [(REST_BYTES - 1, 1, 0), (REST_BYTES, 60, REST_MAX_S)])
+@pytest.mark.parametrize(
+    ("size", "took_s", "rest_s"), [(THROTTLED_BYTES - 1, 1, 0), (THROTTLED_BYTES, 60, PAUSE_MAX_S)]
+)
 async def test_a_short_page_needs_no_rest_and_a_stalled_one_no_long_rest(autojump_clock, size, took_s, rest_s):
-    rest = Rest()
+    rest = Throttle()
     rest.after(size, -took_s)
     assert rest.end() == rest_s
     await rest.wait()
@@ -41,7 +43,7 @@ async def test_a_short_page_needs_no_rest_and_a_stalled_one_no_long_rest(autojum
 
 
 async def move(cluster):
-    cluster._page_bytes = 2 * REST_BYTES
+    cluster._page_bytes = 2 * THROTTLED_BYTES
     await cluster._controller().controller.move(0, 2)
 
 
@@ -52,7 +54,7 @@ async def move_frozen(cluster):
 
 
 async def back_up(cluster):
-    backup = ClusterBackup(cluster.client()._router, lambda: 0, page_bytes=2 * REST_BYTES)
+    backup = ClusterBackup(cluster.client()._router, lambda: 0, page_bytes=2 * THROTTLED_BYTES)
     await backup.write(BytesIO(), Header(b"id", 3, 1, 0))
 
 
@@ -80,8 +82,8 @@ async def back_up(cluster):
     ],
 )
 def test_only_clients_that_are_served_make_a_transfer_rest(monkeypatch, operation, step, shard, think_s, rests):
-    rested, after = [], Rest.after
-    monkeypatch.setattr(Rest, "after", lambda *args: (rested.append(args[1]), after(*args)))
+    rested, after = [], Throttle.after
+    monkeypatch.setattr(Throttle, "after", lambda *args: (rested.append(args[1]), after(*args)))
 
     async def body(world):
         cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=3)
