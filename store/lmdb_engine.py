@@ -37,7 +37,6 @@ from shardkv.store.data_file import (
     check_structure,
     note_failure,
     open_to_read,
-    prepare_lock_file,
     read_file_sizes,
 )
 from shardkv.store.directory import (
@@ -67,6 +66,7 @@ from shardkv.store.engine import (
 )
 from shardkv.store.engine import CannotOpen as CannotOpen
 from shardkv.store.failpoints import durable_step
+from shardkv.store.lock_file import prepare_lock_file
 from shardkv.store.map_size import SETTING, fitting_size, map_size
 from shardkv.store.records import PROGRESS_RECORDS, open_record, open_records, seal, seal_records
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp, write_stamp
