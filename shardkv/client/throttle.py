@@ -1,8 +1,8 @@
 """Throttles a shard's move or a backup, so that the clients of a busy peer get half of its time.
 
-Such a transfer reads or writes a shard in pages. A peer says in its reply for a page whether it is busy with clients. If it is,
-the transfer pauses for as long as that page took. The pause holds for all pages of the transfer, also for those that travel in
-parallel. This needs no setting: it fits any machine, and costs nothing without clients.
+Such a transfer reads or writes a shard in pages. A peer says in its reply for a page whether it is busy with clients. If it
+is, the transfer pauses for as long as that page took. The pause holds for all pages of the transfer, also for those that
+travel in parallel. This needs no setting: it fits any machine, and costs nothing without clients.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ class Throttle:
         self._until = float("-inf")
 
     def after(self, size_bytes: int, began: float) -> None:
-        """Start a pause as long as the page took, which was requested at the Trio time `began`. The page's time on the network
-        counts too, because the peer's clients share that link."""
+        """Start a pause as long as the page took, which was requested at the Trio time `began`. The page's time on the
+        network counts too, because the peer's clients share that link."""
         now = trio.current_time()
         if size_bytes >= THROTTLED_BYTES:
             self._until = max(self._until, now + min(now - began, PAUSE_MAX_S))
