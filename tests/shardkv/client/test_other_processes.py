@@ -1,7 +1,5 @@
 """A client that has been used reaches another process: by a fork that closes all descriptors, or in a pickle."""
 
-import pickle  # tidy: it loads only what the test itself has pickled
-
 import pytest
 
 import shardkv
@@ -92,14 +90,21 @@ def test_a_daemon_keeps_the_files_that_it_opens_under_the_numbers_of_its_parent(
         assert kv.get("k").value == (b"child" if action == "put" else b"parent")
 
 
-@pytest.mark.parametrize("kind", ["exclusive", "shared", "cluster"])
-def test_a_used_client_is_pickled_as_a_new_one(kind, place):
-    with client(kind, place) as kv:
-        unused = pickle.dumps(kv)
-        kv.put("k", b"1")
-        assert pickle.dumps(kv) == unused
-        with pickle.loads(unused) as copy:  # noqa: S301
-            assert copy.put("k", b"2") == 2
-        assert kv.get("k") == (b"2", 2)
-    with pytest.raises(RuntimeError, match="closed"):
-        pickle.loads(pickle.dumps(kv)).get("k")  # noqa: S301
+SPAWNS = """
+import multiprocessing, sys, shardkv
+from concurrent.futures import ProcessPoolExecutor
+from operator import methodcaller
+
+kv = shardkv.open_sync(sys.argv[1], shared=True) if sys.argv[2] == "shared" else shardkv.connect_sync(sys.argv[1])
+with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as worker:
+    kv.put("k", b"1", deadline_s=60)
+    print(worker.submit(methodcaller("put", "k", b"2", deadline_s=60), kv).result(), kv.get("k", deadline_s=60).value)
+    kv.close()
+    print(worker.submit(methodcaller("get", "k"), kv).exception())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["shared", "cluster"])
+def test_a_used_client_is_pickled_for_a_spawned_worker(kind, place):
+    assert said(SPAWNS, place, kind) == "2 b'2'\nthis client is closed\n"
