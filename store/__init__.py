@@ -19,6 +19,7 @@ The files of a database:
     lock_file       gives lock.mdb its disk space, so that a read on a full disk does not kill the process
     stamp           says to which cluster, group and peer a database belongs
     scrub           reads all records in the background, to find damage early
+    rescue          copies an open database whose files were deleted or replaced
 
 Disk space:
 
@@ -39,6 +40,6 @@ Others:
     failpoints      named places at which a test can make a peer exit, wait or fail
     errors          the base class of all errors of storage
 
-This package imports nothing from the packages above it. Only `lmdb_engine`, `turns`, `data_file` and `lock_file` import
-`lmdb`, and only `writer` imports `trio`.
+This package imports nothing from the packages above it. Only `lmdb_engine`, `turns`, `data_file`, `lock_file` and `rescue`
+import `lmdb`, and only `writer` imports `trio`.
 """
