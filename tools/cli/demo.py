@@ -154,6 +154,6 @@ def _replace_last_copy(disk: Path, peers: int) -> Path:
 def _program() -> list[str]:
     """Return the words that start this installation from the user's shell. After `make demo`, it is not on the PATH."""
     script, on_path = Path(sys.executable).with_name("shardkv"), shutil.which("shardkv")
-    if on_path is not None and os.path.realpath(on_path) in map(os.path.realpath, (script, sys.argv[0])):
+    if on_path is not None and Path(on_path).resolve() in (script.resolve(), Path(sys.argv[0]).resolve()):
         return ["shardkv"]
     return [str(script)] if script.exists() else [sys.executable, "-m", "shardkv"]
