@@ -26,6 +26,7 @@ from shardkv.tools.cli.common import (
     with_cluster,
 )
 from shardkv.tools.cli.data import has_store
+from shardkv.tools.cli.parameters import for_this_cluster
 from shardkv.tools.cli.streams import others_may_read_output
 from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.common.failure import USAGE, fail, warn
@@ -246,7 +247,7 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     Examples: shardkv restore monday.backup --dir restored
               shardkv restore monday.backup --dir larger --groups 4 --shards 64
               shardkv restore monday.backup --folder notes
-    --json: keys (without expired ones) shards floor.
+    --json: keys (without expired ones) expired (keys whose ttl had run out) shards floor.
     """
     if file == STANDARD and sys.stdin.isatty():
         fail("a backup is not read from a terminal: redirect standard input, or name a file", USAGE)
@@ -265,7 +266,9 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
             keys, floor = _into_folder(file, store, above, progress)
             access = []
     if as_json:
-        put_out({"keys": keys.totals.keys - keys.expired, "shards": keys.shards, "floor": floor})
+        put_out(
+            {"keys": keys.totals.keys - keys.expired, "expired": keys.expired, "shards": keys.shards, "floor": floor}
+        )
         _warn_of_gaps(keys.totals)
     else:
         expired = f"; {keys.expired:,} expired, {keys.totals.keys - keys.expired:,} left" * bool(keys.expired)
@@ -276,7 +279,7 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     if floor >= 1 << 53:
         warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
     for line in access:
-        warn(line)
+        warn(for_this_cluster(line))
 
 
 def _warn_of_clock(began_ms: int) -> None:

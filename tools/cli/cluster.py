@@ -23,6 +23,7 @@ from shardkv.tools.cli.common import (
     tell,
     told_to_end,
 )
+from shardkv.tools.cli.parameters import for_this_cluster
 from shardkv.tools.cli.serve import checked_addresses, setting_options
 from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name
 from shardkv.tools.cluster.fork_server import load_peer_program
@@ -111,7 +112,7 @@ def up(
             click.echo(f"{folder}: {len(report.started)} peers started, {len(report.running)} were running already")
         access = access_lines(folder, cluster.manifest) if source else ()
         for text in (*access, *report.troubles.values(), *steps):
-            click.echo(f"shardkv: {text}", err=True)
+            warn(for_this_cluster(text))
         if not detach and not report.running:
             await _until_told(cluster)
         elif report.troubles:
@@ -241,6 +242,17 @@ def peer() -> None:
     """
 
 
+async def _stop(cluster: Any, name: str) -> None:
+    """Stop a peer, and warn once if its group cannot serve without it."""
+    from shardkv.tools.cluster.procedures.members import stop_warning
+
+    if warned := await stop_warning(cluster, name):
+        warn(warned)
+    await cluster.stop(name)
+    if not warned and (line := await stop_warning(cluster, name, is_stopped=True)):
+        warn(line)
+
+
 def _peer_command(name: str, text: str, example: str) -> None:
     usage = f"shardkv peer {name} {example}"  # tidy: both are fixed texts
 
@@ -251,12 +263,8 @@ def _peer_command(name: str, text: str, example: str) -> None:
     def command(peer_name: str, folder: Path, as_json: bool) -> None:
         async def work(cluster: Any) -> None:
             if name == "stop":
-                from shardkv.tools.cluster.procedures.members import stop_warning
-
-                if line := await stop_warning(cluster, peer_name):
-                    warn(line)
-            done = getattr(cluster, name)(peer_name)
-            if done is not None:
+                await _stop(cluster, peer_name)
+            elif (done := getattr(cluster, name)(peer_name)) is not None:
                 await done
 
         with one_line_errors():
@@ -301,7 +309,8 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
     if as_json:
         put_out({"name": peer_name, "done": "replace", "recover_to": list(at)})
     else:
-        click.echo(f"{peer_name} has a new disk, and recovers up to {at.term}:{at.index}: see `shardkv status`")
+        see = for_this_cluster("see `shardkv status`")
+        click.echo(f"{peer_name} has a new disk, and recovers up to {at.term}:{at.index}: {see}")
 
 
 @peer.command("add")
@@ -381,6 +390,8 @@ def group() -> None:
 @json_option
 def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: bool) -> None:
     """Start group GID and add it to the configuration.
+
+    If a cancelled join or leave has left the group with too few shards, this moves the rest of its share to it.
 
     If `shardkv init` made the cluster, this writes the files of the group's peers into --dir. Start each with `shardkv
     serve --new`. Then `shardkv ctrl join GID`, or this command again, adds the group.

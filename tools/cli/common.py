@@ -262,11 +262,12 @@ def _token(folder: Path | None) -> Token | None:
         fail(str(error), USAGE)
 
 
-async def _why_silent(cluster: RunningCluster) -> str:
-    """Empty if a peer answers."""
+async def _why_silent(cluster: RunningCluster, source: str) -> str:
+    """Say why no peer answers, or return "" if one does. `source` is `Manifest.source`."""
     from shardkv.raftlog.net.base import Denied
+    from shardkv.tools.cluster.remote.unfinished import unfinished_copy
 
-    advice = "none of its peers runs: `shardkv up --detach` starts them"
+    advice = "none of its peers runs: " + (unfinished_copy(source) or "`shardkv up --detach` starts them")
     try:
         return "" if any("role" in row for row in await cluster.peers()) else advice
     except Denied as why:
@@ -295,7 +296,7 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
         manifest = need_manifest(folder)
         known = replace(KnownPeers.of(manifest), token=_token(folder))
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
-            if why := with_cluster(known, _why_silent):
+            if why := with_cluster(known, lambda cluster: _why_silent(cluster, manifest.source)):
                 fail(f"{folder}: {why}", UNREACHABLE)
             need_original(folder, only_calls=True)
     return known

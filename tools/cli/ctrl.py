@@ -184,15 +184,25 @@ def _carry_out(
     async def work(client: ControllerClient) -> int:
         import trio
 
-        from shardkv.errors import Maybe
-        from shardkv.tools.cluster.remote.changes import carry_out
+        from shardkv.errors import Maybe, Refused, Unavailable
+        from shardkv.tools.cluster.remote.changes import carry_out, was_cut_short
+
+        wanted, limit = goal(client), deadline or CHANGE_DEADLINE_S
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_show_progress, client)
             try:
-                num = await carry_out(goal(client), deadline or CHANGE_DEADLINE_S)
+                num = await carry_out(wanted, limit)
             except Maybe as late:
                 fail(str(late), MAYBE)
+            except Refused as refusal:
+                with suppress(Unavailable):
+                    if wanted.addresses and await was_cut_short(client, wanted.gid, await client.query(), limit):
+                        add = command("shardkv group add", wanted.gid)
+                        raise Refused(
+                            f"{refusal}; the group lacks its share of the shards, which `{add}` moves"
+                        ) from None
+                raise
             nursery.cancel_scope.cancel()
         return num
 
@@ -271,9 +281,10 @@ def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
 
     with one_line_errors():
         manifest = need_manifest(folder)
-    groups, add = manifest.groups, command("shardkv group add", gid, dir=folder)
+    groups, address = manifest.groups, None if manifest.local or gid in manifest.groups else "HOST:PORT"
+    add = command("shardkv group add", gid, address=address, dir=folder)
     if gid in groups and not groups[gid].active:
-        fail(f"group {gid} was removed, and its peers have ended: `{add}` starts them and adds the group", USAGE)
+        fail(f"group {gid} was removed, and its peers have ended: unless it was given up, `{add}` adds it again", USAGE)
     if gid not in groups:
         fail(f"cluster.toml has no group {gid}: if its peers run, use --address; `{add}` makes a new one", USAGE)
     return groups[gid].addresses if manifest.local else run(lambda: present_group(manifest, gid))

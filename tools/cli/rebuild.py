@@ -80,7 +80,7 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     if made.lost:
         waiting = (str(shard) for shard, gid in enumerate(config.shards) if gid in made.lost)
         click.echo(f"  lost group {' or '.join(map(str, made.lost))}: shards {' '.join(waiting)}")
-    click.echo(LOST_WITH_THEM)
+    click.echo(for_this_cluster(LOST_WITH_THEM))
     if made.lost:
         click.echo(for_this_cluster("Next comes a recovery: `shardkv status` names the commands"))
 
@@ -171,7 +171,7 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     confirm(f"{LOST_WITH_THEM}\nGive up the old controllers?", yes=yes)
     files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_working(cluster.manifest)))
     if yes:
-        click.echo(LOST_WITH_THEM, err=True)
+        click.echo(for_this_cluster(LOST_WITH_THEM), err=True)
     if as_json:
         put_out({"files": [str(file) for file in files]})
         return

@@ -100,7 +100,7 @@ def _lines(health: Health) -> Iterator[str]:
             if role == "learner" and "role" not in row and not waits:
                 waits = "`shardkv peer add` has asked for it: start it, or give it up with `shardkv peer remove`"
             for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):
-                yield from wrapped(warning, 78, "    ", "    ")
+                yield from wrapped(for_this_cluster(warning), 78, "    ", "    ")
     yield ""
     groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
     for text in (_level_text([row for group in health.used for row in group.rows]), *groups, *_shard_texts(health)):

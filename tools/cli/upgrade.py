@@ -7,7 +7,8 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import dir_option, json_option, known_peers, one_line_errors, put_out, tell, with_cluster
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, fail
+from shardkv.tools.cli.parameters import for_this_cluster
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, fail, warn
 
 
 @click.command()
@@ -72,9 +73,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
         click.echo("shardkv: the cluster does not answer, so the level was read from its files", err=True)
         if by_settings:
             groups = ", ".join(f"group {gid}" for gid in by_settings)
-            click.echo(
-                f"shardkv: no data here shows it for {groups}, only settings: check with `shardkv status`", err=True
-            )
+            warn(for_this_cluster(f"no data here shows it for {groups}, only settings: check with `shardkv status`"))
     return level, raised
 
 

@@ -29,6 +29,7 @@ from shardkv.errors import Maybe, Unavailable
 from shardkv.failures import FAILED
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
+from shardkv.peer.tokens import FILE as STORED_TOKENS
 from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, RUN_FOLDER, rescued_copy, settings_file, split_name
 from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
@@ -38,7 +39,7 @@ from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
 from shardkv.store.space import DISK_RESERVE_BYTES, RESERVE_BYTES
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
-from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.files.claim import check_found_files, foreign_text, ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name, wrong_option
 from shardkv.tools.cluster.files.settings import (
     MAX_GROUP_PEERS,
@@ -64,7 +65,7 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
-from shardkv.tools.cluster.remote.changes import joined, left, reach, require_reached
+from shardkv.tools.cluster.remote.changes import finish_rebalancing, joined, left, reach, require_reached
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     POLL_S,
@@ -81,7 +82,8 @@ from shardkv.tools.cluster.remote.peer_calls import (
 )
 from shardkv.tools.cluster.remote.present import catch_up, refuse_unlisted
 from shardkv.tools.cluster.remote.running import open_cluster
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.cluster.remote.tokens import wait_for_tokens
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_copy
 from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_members
 
@@ -255,6 +257,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             down=frozenset(down if manifest.local and manifest.published else ()),
             on_disk=on_disk,
             rescued={name: copy for name, directory in on_disk.items() if (copy := rescued_copy(directory))},
+            foreign=next(filter(None, map(foreign_text, on_disk.values())), ""),
             unstarted=() if manifest.local or manifest.groups[0].created else manifest.groups[0].incarnations,
         )
 
@@ -402,7 +405,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
         """Create the cluster if there is none, start the peers that do not run, and wait until it can be used: each
-        group has a leader, and there is a first configuration.
+        group has a leader, there is a first configuration, and the peers know the tokens.
 
         Raises `ClusterError` or `SettingsError` if this takes longer than `limit_s`. The started peers keep running
         then. If a peer cannot run but its group can work without it, the report's `troubles` says why.
@@ -449,6 +452,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 except trio.TooSlowError:
                     why = f"after {limit_s:.0f} s{await self._short_of_space(rpc)}"
                     raise ClusterError(_not_usable(why, report)) from None
+                new = [name for name in report.started if not (self.folder / name / STORED_TOKENS).exists()]
+                await wait_for_tokens(rpc, manifest, manifest.names() if source is not None else new)
 
     async def _start_shards(self, rpc: RpcClient, gids: Sequence[int], report: UpReport) -> list[int]:
         """See `StartGroups`. A group without a majority must not keep the controllers from starting, for a recovery."""
@@ -743,7 +748,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     # --- one group ---------------------------------------------------------------------------------------------------
 
     async def add_group(self, gid: int, replicas: int, limit_s: float = USABLE_S) -> None:
-        """Start the peers of a group and let it join. The group is created if there is none. May be repeated."""
+        """Start the peers of a group and let it join. The group is created if there is none. May be repeated, and
+        then finishes a join that was cancelled halfway."""
         await self._refuse_retired(gid)
         with ExitStack() as held:
             async with self._in_turn():
@@ -759,6 +765,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     await reach(joined(remote.controllers, gid, manifest.groups[gid].addresses), limit_s)
                 except (Maybe, Unavailable) as late:
                     raise ClusterError(f"group {gid} has not joined: {late}") from None
+                try:
+                    await finish_rebalancing(remote.controllers, gid, limit_s)
+                except (Maybe, Unavailable) as late:
+                    raise ClusterError(str(late)) from None
 
     async def _refuse_retired(self, gid: int) -> None:
         """The peers of a group that was given up must not start, and cluster.toml must not expect them."""
@@ -774,7 +784,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Start the peers of a group, which is created if there is none. The caller must hold the lock."""
         manifest = self.manifest
         if not manifest.local or not manifest.published:
-            raise ClusterError(f"{self.folder}: not a running cluster on this machine: run `shardkv up`")
+            advice = unfinished_copy(manifest.source) or "run `shardkv up`"
+            raise ClusterError(f"{self.folder}: not a running cluster on this machine: {advice}")
         if gid in manifest.groups and manifest.groups[gid].active:
             self._must_have_floor(manifest.names(gid))
         if gid not in manifest.groups:

@@ -16,6 +16,7 @@ import trio
 import shardkv
 from shardkv.config import shard_of
 from shardkv.peer.replica import wall_ms
+from shardkv.peer.tokens import ASK_S
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup.file import open_backup
 from shardkv.tools.backup.floor import floor_for, number_for
@@ -25,7 +26,7 @@ from shardkv.tools.checker.linearizability import check_history
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.old_keys import outside_controller
+from shardkv.tools.cluster.old_keys import Exports, outside_controller
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.tools.harness.process_cluster import ProcessCluster
@@ -54,6 +55,11 @@ async def ended(folder):
             if (folder / "cluster.toml").exists():
                 cluster.running()
                 await cluster.kill_all()
+
+
+def assert_all_peers_know_the_token(cluster):
+    """A peer stores the list when it has got it."""
+    assert [name for name in cluster.addresses() if not (cluster.folder / name / "tokens").exists()] == []
 
 
 async def all_of(folder):
@@ -174,10 +180,14 @@ async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_com
         assert "No other token was taken over" in said and "TLS of the new cluster is off" in said
         assert (await do("put", "k1", "x", "--dir", a.folder, "--json"))["version"] > floor
         assert str(number_for(floor)) in await do("ctrl", "query", "--dir", a.folder)
-        await do("token", "add", "shop", "--dir", a.folder)
+        token = (await do("token", "add", "shop", "--dir", a.folder, "--json"))["token"]
         await do("backup", tmp_path / "with-token", "--dir", a.folder)
         assert "left out: 1" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
         said = await do("restore", tmp_path / "with-token", "--dir", d.folder, "--tokens")
+        assert_all_peers_know_the_token(d)
+        async with shardkv.connect(d.folder, token=token) as kv:
+            await kv.get("k1")
+        assert f"`shardkv token remove --dir {d.folder}`" in said  # without --dir, it would revoke the original's token
         assert "removed since: shop (write)" in said and "TLS of the new cluster is off" in said
         assert ["shop" in await do("token", "list", "--dir", one.folder) for one in (c, d)] == [False, True]
 
@@ -204,11 +214,11 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
         assert "nothing is overwritten" in await do("restore", file, "--dir", folder, code=2)
 
 
-async def test_only_exports_that_fit_together_are_imported_and_each_import_has_its_own_floor(tmp_path):
-
+async def test_only_exports_that_fit_together_are_imported_and_each_import_has_its_own_floor(tmp_path, monkeypatch):
     names = [f"server-{gid}-0" for gid in range(3)]
     async with ProcessCluster(tmp_path / "old", **SMALL) as old, old.client() as kv:
         highest = max([await kv.put(key, b"v") for key in "abcd"])
+        await do("token", "add", "shop", "--dir", old.folder)
         for moment in ("before", "after"):
             for name in names:
                 await do("inspect", "export", old.folder / name, tmp_path / f"{moment}-{name}")
@@ -222,10 +232,21 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
     for mix in range(1, 7):
         with pytest.raises(CannotOpen, match="does not fit"):
             imported(f"mix{mix}", *(("before", "after")[mix >> bit & 1] for bit in range(3)))
+    before_controllers = Exports.before_controllers
+
+    async def with_late_controllers(*arguments):
+        """The groups have then just asked for the tokens in vain, and pause before they ask again."""
+        await before_controllers(*arguments)
+        await trio.sleep(ASK_S)
+
     for folder in ("first", "second"):
+        monkeypatch.setattr(
+            Exports, "before_controllers", with_late_controllers if folder == "first" else before_controllers
+        )
         await trio.to_thread.run_sync(partial(imported, folder, *["after"] * 3))
         async with ended(tmp_path / folder) as new:
             await new.up(Layout())
+            assert_all_peers_know_the_token(new)
             async with shardkv.connect(new.folder) as kv:
                 assert await kv.get("a") == (b"v", 1)
                 versions = [await kv.put(key, b"w") for key in "abcd"]

@@ -248,8 +248,9 @@ def test_a_pipe_gets_nothing_of_a_backup_that_fails(file, tmp_path):
 
 def test_expired_keys_do_not_count_as_restored(file, tmp_path, monkeypatch):
     monkeypatch.setattr(replica, "wall_ms", lambda: time.time_ns() // 10**6 + 7_200_000)
-    assert "expired, 3 left" in do("restore", file, "--folder", tmp_path / "told")
-    assert do("restore", file, "--folder", tmp_path / "new", "--json")["keys"] == 3
+    counts = do("restore", file, "--folder", tmp_path / "new", "--json")
+    assert counts["keys"] == 3 and counts["expired"] > 0
+    assert f"; {counts['expired']} expired, 3 left" in do("restore", file, "--folder", tmp_path / "again")
     assert len(do("scan", "--dir", tmp_path / "new").splitlines()) == 3
 
 

@@ -11,7 +11,7 @@ import trio
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.change_queue import WANTED_S
 from shardkv.errors import Maybe, Refused
-from shardkv.tools.cluster.remote.changes import carry_out, joined, left, moved, reach
+from shardkv.tools.cluster.remote.changes import carry_out, finish_rebalancing, joined, left, moved, reach
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 
@@ -110,3 +110,47 @@ def test_a_change_that_is_just_beginning_at_the_deadline_continues() -> None:
         assert not (await client.status())["cancelled"]
 
     simulate(body)
+
+
+async def shard_counts(client: ControllerClient) -> list[int]:
+    config = await client.query()
+    return [len(config.shards_of(gid)) for gid in sorted(config.groups)]
+
+
+async def cancel_halfway(cluster: SimCluster, client: ControllerClient, goal) -> None:
+    """Only the shards between groups 1 and 3 move, because group 2 is down."""
+    cluster.group(2).crash(0)
+    with pytest.raises(Maybe, match="continues"):
+        await reach(goal, 5)
+    num = await client.cancel()
+    cluster.group(2).start(0)
+    with trio.fail_after(60):
+        while (await client.query()).num < num:
+            await trio.sleep(0.2)
+
+
+@pytest.mark.parametrize("change", ["join", "leave"])
+def test_two_reruns_at_once_give_a_group_the_share_that_a_cancelled_change_has_withheld(change) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=3, replicas=1, shards=12)
+        client, goal = cluster.controller_client(), left(cluster.controller_client(), 3)
+        if change == "join":
+            await reach(goal)
+            goal = joined(client, 3, cluster._servers(3))
+        await cancel_halfway(cluster, client, goal)
+        assert (await shard_counts(client))[2] == 2
+        cluster.group(3).crash(0)
+        with pytest.raises(
+            Maybe, match=r"group 3 is a member, but may not have its share of the shards yet: .* continues"
+        ):
+            await finish_rebalancing(client, 3, 5)
+        cluster.group(3).start(0)
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(finish_rebalancing, cluster.controller_client(), 3)
+        assert await shard_counts(client) == [4, 4, 4]
+        await client.move((await client.query()).shards_of(3)[0], 1)  # on purpose, so it stays there
+        await finish_rebalancing(client, 3)
+        assert await shard_counts(client) == [5, 4, 3]
+
+    simulate(body, limit_s=300)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -18,7 +19,7 @@ from shardkv.places import (
     TOKEN_FILE,
 )
 from shardkv.raftlog.net.access import Token
-from shardkv.store.directory import DATA_FILE, names_in_use
+from shardkv.store.directory import DATA_FILE, names_in_use, whose
 from shardkv.tools.cluster.files.toml_file import SettingsError, reading, write_durably
 from shardkv.tools.common.failure import warn
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text
@@ -38,6 +39,15 @@ OWN_NAMES = (
 SECRET_NAMES = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_PATTERN)
 COPY_NAMES = (*(f"{mark}{name.rstrip('*')}*" for name in SECRET_NAMES for mark in ("", "[.#]")), "*.token")
 """Patterns for the copies of secrets that editors and people leave there."""
+
+
+def foreign_text(directory: Path) -> str:
+    """Return an ending for a sentence if a database in this directory, of a peer or a store, is closed to this user because
+    it belongs to another one. Otherwise return ""."""
+    for place in (directory / "log", directory / "state"):
+        if os.path.lexists(place) and not os.access(place, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+            return whose(PermissionError(errno.EACCES, "", place))
+    return ""
 
 
 def refuse_other_data(folder: Path) -> None:

@@ -27,7 +27,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.files.claim import foreign_text, ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.files.peer_file import FORMAT, follow_manifest, read_file
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,
@@ -259,6 +259,10 @@ def need_manifest(folder: Path) -> Manifest:
         advice = "start one with `shardkv up`, or name another --dir"
         if any(os.path.lexists(folder / part / DATA_FILE) for part in ("", "log", "state")):  # `up` would refuse it
             advice = "it holds an embedded store or one peer's data, and this command needs a cluster's directory"
+        elif whose := foreign_text(folder):
+            advice = f"it may hold an embedded store{whose}"
+        elif any(folder.glob(PEER_PATTERN + ".toml")):  # `up` would refuse these, too
+            advice = "it has the files of peers, so put that file back, or name another --dir"
         raise SettingsError(f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): {advice}")
     return manifest
 

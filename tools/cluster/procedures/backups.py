@@ -39,6 +39,7 @@ from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import Source, outside_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.tokens import wait_for_tokens
 
 NOT_NEW = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
 
@@ -144,7 +145,8 @@ async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: fl
                 await restore.announce(rpc, manifest, groups, level)
                 write_manifest(cluster.folder, replace(manifest, source=restore.hash))
             await restore.fill(rpc, manifest, groups, level, cluster.tell)
-        write_manifest(cluster.folder, replace(manifest, source=""))
+            write_manifest(cluster.folder, replace(manifest, source=""))
+            await wait_for_tokens(rpc, manifest, manifest.names())
 
 
 async def _must_be_new(rpc: RpcClient, manifest: Manifest, groups: Groups, deadline_s: float) -> None:

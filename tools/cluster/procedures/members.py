@@ -61,7 +61,8 @@ class _Change(MemberChange):
         self.cluster = cluster
         if self.gid not in manifest.groups or not manifest.groups[self.gid].active:
             where = "" if manifest.local else f" in {MANIFEST_FILE}, and the controllers name none that answers"
-            add = command("shardkv group add", self.gid, dir=cluster._as_given)
+            address = None if manifest.local or self.gid in manifest.groups else "HOST:PORT"
+            add = command("shardkv group add", self.gid, address=address, dir=cluster._as_given)
             raise WrongCall(f"there is no group {self.gid}{where}: `{add}` adds one")
         if (self.gid, manifest.store) == (0, "kvsrv"):
             raise WrongCall("the controller is a kvsrv: one server, which has no group")
@@ -146,7 +147,8 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
                 async with change.files((await change.add(found, address)).commit) as found:
                     await change.write(change.planned(change.still_member(found), {change.peer: address}), found)
                 if await peer_status(change.remote.rpc, address) is None:
-                    warn(f"{name} is a voter already, but does not answer at {address}: see `shardkv status`")
+                    see = command("shardkv status", dir=cluster._as_given)
+                    warn(f"{name} is a voter already, but does not answer at {address}: see `{see}`")
                 return True
             found = await (_add_here if manifest.local else _add_elsewhere)(change, found, address)
         if not (manifest.local or wait):
@@ -269,8 +271,10 @@ async def _are_known(change: _Change, addresses: Collection[str]) -> bool:
 # --- a majority without the peer -------------------------------------------------------------------------------------
 
 
-async def stop_warning(cluster: LocalCluster, name: str) -> str:
-    """One line if the group of this peer has no majority without it, or if that is not known; otherwise ""."""
+async def stop_warning(cluster: LocalCluster, name: str, *, is_stopped: bool = False) -> str:
+    """Return one line if the group of this peer has no majority without it, or if that is not known; otherwise "".
+
+    Ask again when the peer `is_stopped`: another command may have stopped another peer at the same time."""
     numbers = split_name(name)
     if numbers is None or (cluster.manifest.local and numbers[0] not in cluster.manifest.groups):
         return ""
@@ -284,7 +288,7 @@ async def stop_warning(cluster: LocalCluster, name: str) -> str:
         if not cluster.manifest.local:
             raise
         return _not_known(gid, peer, str(refusal))  # a signal needs no token
-    return _warning_without(group, peer)
+    return _no_majority(group, peer) * group.is_down if is_stopped else _warning_without(group, peer)
 
 
 def _warning_without(group: GroupHealth, peer: int) -> str:
@@ -294,6 +298,10 @@ def _warning_without(group: GroupHealth, peer: int) -> str:
         return _not_known(group.gid, peer, refusal)
     if all(row["peer"] != peer for row in running(group.members)):
         return ""
+    return _no_majority(group, peer)
+
+
+def _no_majority(group: GroupHealth, peer: int) -> str:
     name, working, voters = peer_name(group.gid, peer), len(group.working - {peer}), len(group.voters)
     return f"without {name}, only {working} of the {voters} voters of group {group.gid} work: it cannot serve"
 

@@ -28,7 +28,7 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import refuse_half_restored
-from shardkv.tools.cluster.remote.changes import is_reached, joined, reach
+from shardkv.tools.cluster.remote.changes import finish_rebalancing, is_reached, joined, reach
 from shardkv.tools.cluster.remote.peer_calls import leader_among, running
 from shardkv.tools.cluster.remote.present import catch_up, present_group, refuse_unlisted
 from shardkv.tools.cluster.remote.running import open_cluster
@@ -126,6 +126,7 @@ async def refuse_if_used(folder: Path, joining: int) -> None:
 async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequence[str]) -> bool:
     """Write the files of a new group, unless they are there. If its peers run, let it join. Returns whether it has joined.
     Raises `WrongCall`, `SettingsError` and the errors of the controllers' client."""
+    is_member = False
     with cluster.locked(there=True):
         routing = await catch_up(cluster.folder)
         manifest = cluster.manifest
@@ -134,19 +135,21 @@ async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequen
         if routing is not None:
             async with open_cluster(manifest) as remote:
                 await _refuse_taken(remote.controllers, routing, manifest, gid, addresses)
-                if is_reached(joined(remote.controllers, gid, addresses), routing):
-                    return True
+                is_member = is_reached(joined(remote.controllers, gid, addresses), routing)
         is_new = gid not in manifest.groups
-        manifest = _write_group(cluster.folder, manifest, gid, tuple(addresses))
+        if not is_member:
+            manifest = _write_group(cluster.folder, manifest, gid, tuple(addresses))
     if is_new and routing is None:
         warn(f"the controllers do not answer: only {MANIFEST_FILE} says that there is no group {gid} yet")
     async with open_cluster(manifest) as remote:
-        if await leader_among(remote.rpc, cluster.addresses(gid)) is None:
-            return False
-        if not (await remote.controllers.query()).num:
-            await refuse_if_used(cluster.folder, gid)
-        cluster.tell(f"group {gid} joins")
-        await reach(joined(remote.controllers, gid, await present_group(manifest, gid)))
+        if not is_member:
+            if await leader_among(remote.rpc, cluster.addresses(gid)) is None:
+                return False
+            if not (await remote.controllers.query()).num:
+                await refuse_if_used(cluster.folder, gid)
+            cluster.tell(f"group {gid} joins")
+            await reach(joined(remote.controllers, gid, await present_group(manifest, gid)))
+        await finish_rebalancing(remote.controllers, gid)
     return True
 
 

@@ -111,9 +111,10 @@ def disk_lock(cluster: LocalCluster, name: str) -> AbstractContextManager[None]:
 def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, then: str = "") -> None:
     """Raise unless the peer's directory can be set aside."""
     name = settings.name
-    if has_owner(settings.directory / "log", strict=True) or (local and cluster.process(name).is_running()):
+    is_ours = local and cluster.process(name).is_running()  # `peer kill` does not end what `shardkv serve` has started
+    if has_owner(settings.directory / "log", strict=True) or is_ours:
         kill = command("shardkv peer kill", name, dir=cluster._as_given)
-        raise WrongCall(f"{name} runs: end it first" + (f" (`{kill}`)" if local else "") + then)
+        raise WrongCall(f"{name} runs: end it first" + (f" (`{kill}`)" if is_ours else "") + then)
     refuse_foreign(settings)
     aside_place(settings.directory)
 

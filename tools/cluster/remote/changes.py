@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 import trio
@@ -17,7 +18,7 @@ from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, ControllerClient, RequestState
 from shardkv.ctrler.refusals import cancelled_text, says_cancelled
-from shardkv.errors import KvError, Maybe, Refused, leaves
+from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
 from shardkv.shell import command
 
 POLL_S = 0.2
@@ -70,6 +71,38 @@ async def reach(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> None:
             raise
     else:
         await require_reached(goal, deadline_s)
+
+
+async def finish_rebalancing(client: ControllerClient, gid: int, deadline_s: float = CHANGE_DEADLINE_S) -> None:
+    """Give a member its share of the shards, if a cancelled change has left it with fewer. Each shard moves in a change of
+    its own, which may take `deadline_s`. May be repeated, and run twice at once. Raises as `carry_out`."""
+    try:
+        config = await client.query(deadline_s=deadline_s)
+        if await was_cut_short(client, gid, config, deadline_s):
+            while _lacks_shards(config, gid):
+                fullest = max(map(config.shards_of, config.groups), key=len)
+                await reach(moved(client, fullest[0], gid), deadline_s)
+                config = await client.query(deadline_s=deadline_s)
+    except (Maybe, Refused, Unavailable) as error:
+        kind = Maybe if isinstance(error, Maybe) else Refused if isinstance(error, Refused) else Unavailable
+        raise kind(f"group {gid} is a member, but may not have its share of the shards yet: {error}") from error
+
+
+async def was_cut_short(client: ControllerClient, gid: int, config: ShardConfig, deadline_s: float) -> bool:
+    """Tell whether a member has had less than its share of the shards ever since a cancelled join or leave, up to `config`.
+    It is False if an operator has moved the shards away on purpose."""
+    if not _lacks_shards(config, gid):
+        return False
+    history = await client.history(1, config.num, deadline_s=deadline_s)
+    since = list(takewhile(lambda past: _lacks_shards(past.config, gid), reversed(history)))
+    if not since or not since[-1].request:
+        return False
+    state, _, _ = await client.request_state(since[-1].request, deadline_s=deadline_s)
+    return state is RequestState.CANCELLED
+
+
+def _lacks_shards(config: ShardConfig, gid: int) -> bool:
+    return gid in config.groups and len(config.shards_of(gid)) < len(config.shards) // len(config.groups)
 
 
 async def require_reached(goal: Goal, deadline_s: float) -> None:

@@ -51,6 +51,8 @@ class Situation:
     leading: frozenset[int] = frozenset()
     stopped: frozenset[int] = frozenset()
     """The groups that `shardkv up` would start."""
+    foreign: str = ""
+    """The end of a sentence that says whose files a peer has, if this user cannot start the peer from them."""
     down: frozenset[int] = frozenset()
     """Those without a majority, perhaps for good."""
     blocking: frozenset[str] = frozenset()
@@ -110,7 +112,7 @@ def unfinished(now: Situation) -> list[Step]:
     if (first := _first_keys(now)) is not None:
         return [*steps, first]
     if now.stopped:
-        text = f"{_named(now.stopped)}: most peers do not run. Start them"
+        text = f"{_named(now.stopped)}: most peers do not run{now.foreign or '. Start them'}"
         steps.append(Step("stopped", text, [command("shardkv up --detach", dir=now.folder)], is_due=False))
     steps += _without_disks(now)
     if 0 in now.down:
@@ -157,6 +159,12 @@ def _first_keys(now: Situation) -> Step | None:
         text = "the first `up --from` was interrupted, or still runs. Finish it with the same folder"
         return Step("up", text, [command("shardkv up --detach --from FOLDER", dir=now.folder)])
     return None
+
+
+def unfinished_copy(source: str) -> str:
+    """Say how to finish the restore or the `up --from` of a cluster of `shardkv up` with this `Manifest.source`. A plain
+    `shardkv up` is refused until then. Returns "" if there is no such work."""
+    return str(_first_keys(Situation(local=True, source=source)) or "")
 
 
 def _first_start(now: Situation) -> Step | None:

@@ -1,0 +1,35 @@
+"""Wait until the peers of a cluster that was copied from another one accept the tokens that came with the copy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+
+import trio
+
+from shardkv.errors import KvError
+from shardkv.peer.tokens import ASK_S
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.tools.cluster.files.manifest import Manifest
+from shardkv.tools.cluster.remote.peer_calls import controller_client, peer_statuses
+from shardkv.tools.common.failure import warn
+
+
+async def wait_for_tokens(rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
+    """Wait until those of these peers that answer have fetched the controllers' present list of tokens, unless it is empty.
+    Peers only ask every `ASK_S` seconds, and refuse a token until they know it. Warns instead of waiting for long."""
+    from shardkv.peer.admin import STATUS_S  # it loads much of a peer
+
+    began, waiting = trio.current_time(), {name: at for name, at in manifest.addresses().items() if name in names}
+    with trio.move_on_after(5 * ASK_S), suppress(KvError):
+        if waiting and not await controller_client(rpc, manifest.controllers).tokens(deadline_s=None):
+            return
+        while waiting:
+            waited_s = trio.current_time() - began - STATUS_S  # a status may be this old
+            statuses = await peer_statuses(rpc, waiting)
+            unheard_s = {name: status.get("controllers_unheard_s", -inf) for name, status in statuses.items()}
+            waiting = {name: waiting[name] for name in statuses if unheard_s[name] >= waited_s}
+            await trio.sleep(2 * STATUS_S * bool(waiting))
+    if waiting:
+        warn(f"{', '.join(waiting)} may not know the tokens yet, and would refuse them until the controllers answer")
