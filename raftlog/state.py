@@ -476,10 +476,11 @@ class CoreState:
     """Whether this peer may answer reads by a lease when it leads. The node sets it once, before any input."""
 
     incarnation: int | None = None
-    """The incarnation of this peer's disk. The node sets it once, before any input."""
+    """This is the incarnation (number) of this peer's disk. The node sets it once, before any input."""
 
     last_leader: tuple[int, PeerId] | None = None
-    """The term and the number of the last leader known since the start, which may be this peer. Only the journal needs it."""
+    """These are the term and the id of the last leader that this peer has known since its start, which may be itself. Only
+    the journal needs them."""
 
     def __init__(self, me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> None:
         hard = initial.hard
@@ -602,7 +603,8 @@ class CoreState:
 
     @property
     def superseded(self) -> bool:
-        """Whether the log gives this member a later disk than this one (rule 3 of `shardkv.raftlog.incarnations`)."""
+        """Return whether this peer's disk has been replaced according to its own log, which names a later disk for this
+        member. Such a peer must not campaign (rule 3 of `shardkv.raftlog.incarnations`)."""
         return self.incarnation is not None and (self.log.membership.incarnation_of(self.me) or 0) > self.incarnation
 
     @property

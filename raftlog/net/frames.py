@@ -37,7 +37,8 @@ MAGIC = b"SKVR"
 PROTOCOLS = (5, 6)
 """The lowest and the highest version that this program speaks. Tokens need 4, and idle groups 5."""
 YIELDING_PROTOCOL = 6
-"""A peer that offers this version promises `shardkv.raftlog.incarnations.Sender.yields`. The frames are those of 5."""
+"""A peer that offers this version of the protocol promises that it never campaigns with a disk that its own log shows to be
+replaced (`shardkv.raftlog.incarnations.Sender.yields`). The frames are the same as in version 5."""
 MAX_FRAME_BYTES = 8 << 20
 """The longest frame, in bytes without its length. The largest append and the largest page fit in."""
 MAX_HANDSHAKE_BYTES = 512

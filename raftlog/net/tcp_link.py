@@ -96,7 +96,8 @@ from there. `inf` is a cut. Only the peers of a test have one, and each applies 
 
 
 def link_delay_s(address: Address | str, *, inbound: bool = False) -> float:
-    """What `CUT_RULES` say about one direction of the link to that address."""
+    """Return by how many seconds a test's faults (`CUT_RULES`) delay messages to `address`, or from it if `inbound`. The
+    result is 0 without a fault, and infinity if that direction is cut."""
     if not CUT_RULES:
         return 0.0
     return max(rule(address if isinstance(address, str) else address_text(address), inbound) for rule in CUT_RULES)
@@ -108,7 +109,8 @@ def is_cut(address: Address | str) -> bool:
 
 
 async def cross_link(address: Address | str, *, inbound: bool = False) -> None:
-    """Wait for the end of a cut in one direction, and for the delay of a slow link. Without either, this is no checkpoint."""
+    """Wait as long as a test's faults hold up a message to `address`, or from it if `inbound`: until a cut has ended, and
+    then for the delay of a slow link. Without a fault, this returns without yielding to other tasks."""
     while (delay_s := link_delay_s(address, inbound=inbound)) == inf:
         await trio.sleep(CUT_LOOK_S)
     if delay_s:

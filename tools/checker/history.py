@@ -85,7 +85,8 @@ class Op:
 
 
 class OpWithDroppedValue(Op):
-    """An operation whose result was given to `History.end` as `value`, although only a "get" has a place for that."""
+    """This marks an operation whose result was passed to `History.end` as `value` and was not recorded, because only a
+    "get" stores its result there."""
 
     __slots__ = ()
 

@@ -80,7 +80,8 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
 
 
 def _why_ignored(op: Op, model: Model) -> str:
-    """Why the model would not check what was recorded of an operation, or "". A user's model may read any field."""
+    """Return why `model` would ignore a part of what was recorded about the operation, or "" if it checks everything. Only
+    the built-in models are judged, because a user's model may read any field."""
     if op.result == "failed":
         return ""
     is_answered = op.result != "maybe"

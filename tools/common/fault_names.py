@@ -17,7 +17,7 @@ SAME = (
 )
 """The name of a fault, and the other one that it also has."""
 OF_CONNECTIONS = ("reset", "silent-links", "clogged-links", "unreachable", "dns-error")
-"""The faults that "connections" stands for."""
+"""A test that asks for the kind of fault "connections" gets these faults."""
 
 
 def name_in(name: str, known: Collection[str]) -> str:

@@ -54,7 +54,7 @@ class New:
 
 @dataclass(frozen=True, slots=True)
 class Chmod:
-    """A file or directory gets another mode. Only `check_crashes` records modes."""
+    """This recorded action gives a file or directory another permission mode. Only `check_crashes` records modes."""
 
     node: int
     mode: int
@@ -205,7 +205,7 @@ class Tree:
 
     entries: Mapping[str, Contents | str | None]
     hard_links: Mapping[str, str] = field(default_factory=dict, compare=False)
-    """Only from `read`: for each further name of a file, its first one."""
+    """This maps each further name of a file with hard links to the file's first name. Only a tree made by `read` has it."""
 
     @property
     def digest(self) -> str:
@@ -257,7 +257,8 @@ class Tree:
 
 
 def make_link(path: Path, target: str) -> None:
-    """Make a symbolic link, or for `SOCKET` the file of a socket on which nobody listens."""
+    """Create a symbolic link to `target` at `path`. If the target is the marker `SOCKET`, create the file of a Unix socket
+    on which nobody listens."""
     if target == SOCKET:
         os.mknod(path, stat.S_IFSOCK | 0o755)
     else:

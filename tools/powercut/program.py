@@ -109,7 +109,8 @@ def _outside(recording: Recording) -> tuple[str, ...]:
 
 
 def _unrecorded(recording: Recording, root: Path) -> tuple[str, ...]:
-    """The gap for files that the program has left otherwise than the recording says."""
+    """Compare the real files under `root` with what the recording says they should be. If some differ, return a sentence
+    for the report's list of what was not tested; otherwise return nothing."""
     disk = Disk()
     for step in recording.steps:
         disk.take(step)
@@ -157,7 +158,7 @@ def _copy(folder: Path, root: Path) -> None:
     first: dict[tuple[int, int], str] = {}
 
     def copy(source: str, target: str) -> None:
-        """Hard links stay hard links."""
+        """Copy one file. If another name of the same file has been copied already, make a hard link to that copy instead."""
         status = Path(source).stat()
         if (other := first.setdefault((status.st_dev, status.st_ino), target)) == target:
             shutil.copy2(source, target)

@@ -249,7 +249,8 @@ class _Process:
 
 
 def _write_flags(call: Call) -> set[str]:
-    """The flags of `pwritev2`. An older strace has no name for RWF_NOAPPEND, and prints 0x20."""
+    """Return the names of the flags of a `pwritev2` call, as strace has printed them; other calls have none. An older
+    strace has no name for RWF_NOAPPEND, and prints 0x20."""
     return set(re.findall(r"\w+", call.arguments.rpartition(", ")[2])) if call.name == "pwritev2" else set()
 
 
@@ -259,7 +260,8 @@ def _appends(opened: _Open, call: Call) -> bool:
 
 
 def _subject(action: Action) -> int | None:
-    """The node that an action makes, changes or syncs."""
+    """Return the number of the file or directory that a recorded action creates, changes or syncs, or None for other
+    actions."""
     return (
         action.file
         if isinstance(action, Write | Resize)
@@ -270,7 +272,8 @@ def _subject(action: Action) -> int | None:
 
 
 def _device(path: str) -> int | None:
-    """The file system of a path, or of the directory that it was in."""
+    """Return the device number of the file system that holds `path`. If the path is gone, use its nearest existing parent.
+    Return None for a relative path."""
     for place in (Path(path), *Path(path).parents) if path.startswith("/") else ():
         with suppress(OSError):
             return place.stat().st_dev
@@ -289,7 +292,7 @@ class _Watcher:
         self._paths: dict[str, int] = {}
         self._sizes: dict[int, int] = {}
         self.targets: dict[int, str] = {}
-        """Of symbolic links, by node."""
+        """This holds the target of each symbolic link, by the number of the link's file."""
         self._links: dict[str, str] = {}  # targets by path, of those that have no node: new ones, and those outside
         self._unnamed: dict[int, bool] = {}  # the files of O_TMPFILE, and whether each is written through memory
         self._first = first
@@ -421,7 +424,8 @@ class _Watcher:
         raise BadTrace("the program used a loop of symbolic links")
 
     def _target(self, path: str, *, is_last: bool) -> str:
-        """Where a symbolic link points. Those outside of the root are taken as they are after the recording."""
+        """Return where the symbolic link `path` points, or "" if it is not a link. Links outside of the recorded folder are
+        read as they are after the recording. `is_last` says that the link is the last part of the path being resolved."""
         if self._is_inside(path):
             target = self._links.get(path) or self.targets.get(self._paths.get(path, -1), "")
             return "" if target == SOCKET else target
@@ -436,7 +440,7 @@ class _Watcher:
         return self._links[path]
 
     def _reopened(self, path: str) -> _Open:
-        """The open file that a path like /proc/self/fd/3 stands for."""
+        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_Open` if it is not known."""
         if not (match := _DESCRIPTOR.fullmatch(path)):
             return _Open()
         process = self._processes.get(int(match[1])) if match[1].isdigit() else self._process

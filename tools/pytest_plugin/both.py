@@ -17,7 +17,8 @@ from shardkv.tools.pytest_plugin.items import Half, half_of, seed_id, state_if_a
 from shardkv.tools.pytest_plugin.options import seeds_to_run
 
 REMARKS = "shardkv_remarks"
-"""The attribute of a report that has them. Unlike the test's state, it also comes back from other processes."""
+"""The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
+comes back from other processes, as with xdist."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -44,7 +45,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Show the remarks, also those of tests that have passed."""
+    """Print the remarks about tests at the end of pytest's output, including those about tests that have passed."""
     reports = [report for found in terminalreporter.stats.values() for report in found if hasattr(report, REMARKS)]
     if reports:
         terminalreporter.section("shardkv remarks")

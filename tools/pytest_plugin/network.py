@@ -59,15 +59,19 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
 
 
 def _backend_in(values: dict[str, Any]) -> object:
-    """The name of anyio's backend, which may come with options."""
+    """Return the name of anyio's backend among a test's parameters, or None. The parameter may be a pair of the name and
+    options."""
     backend = values.get("anyio_backend")
     return backend[0] if isinstance(backend, tuple) and backend else backend
 
 
 def _skip_asyncio_twins(items: list[pytest.Function]) -> None:
-    """anyio's case for asyncio would only repeat the one for Trio, under a wrong name. But a test that reads
-    `anyio_backend` may give it to a host. Such a case runs, and counts as skipped only if it passes without an asyncio
-    host."""
+    """Skip the asyncio case that anyio generates for a simulated test, because it would only repeat the Trio case under a
+    wrong name.
+
+    A test that reads `anyio_backend` may pass it to a simulated host. Such a case runs, and counts as skipped only if it
+    passes without an asyncio host.
+    """
     cases: dict[object, list[tuple[pytest.Function, list[int]]]] = {"trio": [], "asyncio": []}
     for item in items:
         params = item.callspec.params if hasattr(item, "callspec") else {}
@@ -133,7 +137,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 @contextmanager
 def _without_asyncio_mark(item: Any) -> Iterator[None]:
-    """pytest-asyncio warns if the mark of a class or module reaches a test that it does not run. `-m` still needs it."""
+    """Hide a test's `asyncio` mark from pytest-asyncio while the block runs. That plugin warns if the mark of a class or
+    module reaches a test that it does not run. The mark is not removed, because `-m` still needs it."""
     closest = item.get_closest_marker
     item.get_closest_marker = lambda name, default=None: default if name == "asyncio" else closest(name, default)
     try:
@@ -158,7 +163,8 @@ def _remarks(item: pytest.Function) -> Iterator[str]:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[None, Any, None]:
-    """Keep the remarks about a test for the summary. A warning would fail suites that have passed so far."""
+    """Attach the remarks about a simulated test to its report, for the summary. They are not warnings, because a warning
+    would fail suites that have passed so far."""
     outcome = yield
     if call.when != "call" or outcome.excinfo is not None or not runs_in_world(item):
         return

@@ -74,7 +74,8 @@ def _named_kinds(marker: Any) -> list[Any]:
 
 
 def _kinds_of(marker: Any) -> tuple[str, ...]:
-    """The faults that the marker asks for, without names of groups. Raises `ValueError`."""
+    """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the kinds
+    that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
     from shardkv.tools.common.fault_names import kinds_in
     from shardkv.tools.simnet.sweeps.play import KINDS
 

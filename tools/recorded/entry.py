@@ -100,7 +100,8 @@ def check_crashes(
 
 
 def _checked(kinds: Sequence[str]) -> tuple[str, ...]:
-    """Return each kind once. As for a world, a single name needs no list."""
+    """Validate the argument `kinds` of `check_crashes`, and return each kind of fault once. A single name needs no list.
+    Raises `ValueError`."""
     names = [kinds] if isinstance(kinds, str) else list(kinds) if isinstance(kinds, Iterable) else []
     found = tuple(dict.fromkeys(name_in(name, KINDS) if isinstance(name, str) else "" for name in names))
     if not found or not KINDS.keys() >= set(found):

@@ -29,7 +29,7 @@ class Entry(NamedTuple):
     inode: int
     mode: int | None = None
     times_ns: tuple[int, int] | None = None
-    """Of the last access and the last change."""
+    """These are the times of the file's last access and last change, in nanoseconds."""
 
 
 Tree = dict[str, Entry]
@@ -88,7 +88,11 @@ def borrowed(folder: Path) -> Iterator[Tree]:
 
 
 def _put_back(folder: Path, aside: Path, before: Tree, mode: int) -> None:
-    """A program that prunes the folder's neighbours may have deleted files that were set aside. They are also in memory."""
+    """Restore the user's original `folder` from the place `aside` to which it was moved for the test.
+
+    A program that prunes the folder's neighbours may have deleted files there. These are written again from `before`, their
+    copy in memory.
+    """
     if not aside.is_dir():
         aside.mkdir(parents=True)
         aside.chmod(mode)
@@ -101,7 +105,8 @@ def _put_back(folder: Path, aside: Path, before: Tree, mode: int) -> None:
 
 
 class _Terminated(BaseException):
-    """SIGTERM or SIGHUP has arrived."""
+    """This exception is raised when SIGTERM or SIGHUP arrives, so that the user's folder is restored before the process
+    ends."""
 
 
 def _terminate(number: int, _: object) -> None:
@@ -109,7 +114,8 @@ def _terminate(number: int, _: object) -> None:
 
 
 def restore_signals() -> None:
-    """Give SIGTERM and SIGHUP their default action back, if `borrowed` has replaced it. Each fork begins with this."""
+    """Give SIGTERM and SIGHUP their default action back, if `borrowed` has replaced it. Each forked process calls this
+    first."""
     for number in _ENDINGS:
         if signal.getsignal(number) is _terminate:
             signal.signal(number, signal.SIG_DFL)
@@ -117,7 +123,8 @@ def restore_signals() -> None:
 
 @contextmanager
 def _terminating_in_order() -> Iterator[None]:
-    """A signal that would end the test at once leaves the block first."""
+    """While the block runs, turn a SIGTERM or SIGHUP that would end the process at once into an exception. The block's
+    cleanup then runs before the process ends. This works only in the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -188,7 +195,8 @@ def read_tree(folder: Path) -> Tree:
 
 
 def read_times(folder: Path) -> dict[str, tuple[int, int]]:
-    """Return the times of each file, without opening it: closing a file would release the process's locks on it."""
+    """Return the access and change time of each file in `folder`, by relative path. No file is opened, because closing it
+    would release the process's locks on it."""
     found = {}
     for place, _, names in os.walk(folder):
         for path in (Path(place, name) for name in names):

@@ -32,7 +32,7 @@ MOST_WRITTEN_BYTES = 32 << 20
 HANGS = "hangs"
 """The cause of a failure by the timeout."""
 DIES = "dies"
-"""The cause of a failure in which the process has ended without a result."""
+"""This is the cause that is recorded for a failure in which the forked process has ended without a result."""
 _PR_SET_PDEATHSIG = 1
 _prctl = ctypes.CDLL(None).prctl
 
@@ -178,7 +178,7 @@ def _pipe(stack: ExitStack) -> tuple[BinaryIO, BinaryIO]:
 
 
 def _poll(*files: BinaryIO | Injector) -> dict[int, int]:
-    """Wait a moment until one can be read. Returns the events by descriptor."""
+    """Wait up to 100 ms until one of these files can be read. Return the poll events by file descriptor."""
     poll = select.poll()
     for file in files:
         poll.register(file, select.POLLIN)

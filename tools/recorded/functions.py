@@ -24,7 +24,8 @@ OUR_FILES = __file__.removesuffix("functions.py")
 NOT_ON_TRIO = ("no running event loop", "no current event loop", "trio.run received unrecognized yield")
 """What asyncio and Trio say when Trio runs a coroutine of asyncio."""
 noted_errors: list[BaseException] = []
-"""In a fork: the errors of threads and subtests, which fail it even if its function returns."""
+"""In a forked process, this collects the errors of threads and subtests. They make the run fail even if its function
+returns."""
 
 
 class NeedsAsyncio(BaseException):

@@ -25,7 +25,8 @@ def is_own(space: dict[str, Any], file: str) -> bool:
 
 
 def _describe(frame: FrameType | None, number: int) -> str:
-    """Name the innermost line that is not Python's or a tool's. If it is in an installed package, add the user's line."""
+    """Return the source line to show for a file call that was made at line `number` of `frame`: the innermost line that
+    belongs neither to Python nor to a test tool. If that is in an installed package, the user's calling line is added."""
     lines: list[Line] = []
     while frame is not None and not frame.f_code.co_filename.startswith(OUR_FILES):
         file = frame.f_code.co_filename

@@ -120,12 +120,13 @@ class Replay:
         self._log.add(text if text.isprintable() else repr(text), self.watcher.lines.get(step.call))
 
     def remark(self, text: str) -> None:
-        """Put a line among the calls of the report. It is shown even if many calls follow."""
+        """Insert a line of text into the report's list of file calls, at the present position. It is shown even if many
+        calls follow."""
         self._remarks += [*self._log.lines(), f"      {text}"]
         self._log = CallLog()
 
     def calls(self) -> list[str]:
-        """List the calls until the cut, for people."""
+        """Return the report's lines for the file calls that have been replayed so far."""
         return [*self._remarks, *self._log.lines()]
 
     def _change(self, step: tape.Step, action: tape.Write | tape.Resize) -> None:
@@ -225,7 +226,8 @@ class Replay:
 
 
 class KillReplay(Replay):
-    """The files after a kill: no finished call is lost. A state is how many bytes of the next write were stored, or None."""
+    """This replays a recording to build the files as a kill leaves them: no finished call is lost, but the next write may
+    be partial. A *state* is the number of bytes of that write that were stored, or None."""
 
     def __init__(self, watcher: Watcher, owed: Owed, gaps: set[str]) -> None:
         super().__init__(watcher, owed, set())  # the limits of the disk model do not matter here
@@ -237,7 +239,8 @@ class KillReplay(Replay):
         return None
 
     def states(self) -> Iterator[int | None]:
-        """The kernel copies a write page by page, and looks for a kill between the pages."""
+        """Yield each state that a kill can leave at this point: None, and then each length to which the next write can be
+        cut. The kernel copies a write page by page, and checks for a kill between the pages."""
         yield None
         if write := self._next_write():
             yield from range(PAGE_BYTES - write.offset % PAGE_BYTES, len(write.data), PAGE_BYTES)
@@ -253,7 +256,8 @@ class KillReplay(Replay):
         return tree
 
     def explain(self, state: Any) -> tuple[int, list[str]]:
-        """Whether a write is cut short, and the calls until the kill, for people."""
+        """Describe the state that a kill has left, for the report. Return 1 if it cuts a write short and otherwise 0, and
+        the lines for the file calls up to the kill."""
         if not (state and (write := self._next_write())):
             return 0, [*self.calls(), "      -- kill --"]
         path, line = self._paths[write.file], self.watcher.lines.get(self.watcher.steps[self.cut].call)

@@ -37,7 +37,8 @@ Marker = Callable[[str], None]
 
 
 class State(NamedTuple):
-    """What a fault has left. The first `owed.acknowledged` of the `values` had been acknowledged."""
+    """This is what a fault has left: the files (`tree`), and what the program had promised by then (`owed`). The program
+    had acknowledged the first `owed.acknowledged` of the `values`."""
 
     tree: Tree
     owed: Owed
@@ -46,7 +47,7 @@ class State(NamedTuple):
 
 @dataclass
 class Run:
-    """One recorded run of the action or of the recovery. `who` says which."""
+    """This is the record of one run of the user's action, or of the user's recovery function. `who` says which of the two."""
 
     who: str
     start: State
@@ -54,27 +55,27 @@ class Run:
     values: list[object]
     injector: Injector | None
     changed: list[int] = field(default_factory=list)
-    """Which of the check's variables it has changed."""
+    """This lists which of the variables that the user's check uses were changed by the run."""
     times: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """Those of the files after `setup`."""
+    """These are the access and change times of the files after the user's `setup`, by path."""
     gaps: set[str] = field(default_factory=set)
     ending: str = ""
-    """How it has ended after a fault, unless it has returned."""
+    """This says how the run has ended after an injected fault. It is empty if the function returned normally."""
     hang: Failure | None = None
 
     @property
     def watcher(self) -> Watcher:
-        """What the trace says."""
+        """Return the `Watcher` that has parsed this run's trace of system calls."""
         return self.end.watcher
 
     @property
     def has_threads(self) -> bool:
-        """Whether more than one thread or process has changed files."""
+        """Return whether more than one thread or process has changed files in this run."""
         return len(self.watcher.threads) > 1
 
 
 class _Probe(NamedTuple):
-    """What a recorded fork has of its recording."""
+    """This gives a forked process access to its own recording: the path of the trace, and a file for writing marks into it."""
 
     trace: Path
     marks: BinaryIO
@@ -152,7 +153,8 @@ class Trial:
     # --- in the test -----------------------------------------------------------------------------------------------------
 
     def record_action(self, *, lists_calls: bool) -> Run:
-        """Record the action without a fault, and check what it leaves. With `lists_calls`, the run has an injector."""
+        """Run the user's action once without a fault, record its file calls, and run the user's check on the result. With
+        `lists_calls`, an injector also lists the calls at which a fault could be injected."""
         __tracebackhide__ = True
         if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
             raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE}")
@@ -178,7 +180,8 @@ class Trial:
         return run
 
     def record_recovery(self, state: State, *, lists_calls: bool) -> Run:
-        """Record the recovery from this state, without a fault."""
+        """Run the user's recovery function on the files of `state` without a fault, and record its file calls. With
+        `lists_calls`, an injector also lists the calls at which a fault could be injected."""
         __tracebackhide__ = True
         return self._record(RECOVERY, state, lists_calls)
 
@@ -203,7 +206,8 @@ class Trial:
         return run
 
     def rerun(self, run: Run, injector: Injector, *, names_lines: bool) -> Run:
-        """Repeat a run with a fault. The folder stays as that leaves it."""
+        """Repeat a recorded run from the same files, with the fault of `injector`. The folder stays as the run leaves it.
+        With `names_lines`, the source line of each file call is recorded too."""
         __tracebackhide__ = True
         return self._run(run.who, run.start, injector, names_lines=names_lines)
 
@@ -274,7 +278,8 @@ class Trial:
         return result, watcher
 
     def check_state(self, state: State) -> Failure | None:
-        """Run the recovery and the check on a state, in a new fork."""
+        """Write the files of `state` into the folder, and run the user's recovery and check on them in a new forked
+        process. Return the failure, or None if the check passes."""
         __tracebackhide__ = True
         write_tree(self.forks.folder, state.tree, *self.real)
         self._checks += 1
@@ -297,7 +302,8 @@ class Trial:
         return None
 
     def remarks(self, *, has_failed: bool) -> list[str]:
-        """Return what the summary says about the check. Raises `NotSimulated` if it may pass whatever is on the disk."""
+        """Return the remarks about the user's check for the summary, such as that it opened no written file. Raises
+        `NotSimulated` if the check may pass whatever is on the disk."""
         __tracebackhide__ = True
         is_unread = not has_failed and bool(self._written) and not self._written & self._opened
         if not self._has_looked and not has_failed:

@@ -29,7 +29,8 @@ def first_mark() -> str:
 
 
 def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
-    """Yield the lines up to the zeros that fill the trace, and note in `positions` where each begins."""
+    """Yield the lines of strace's output file, up to the zero bytes that pad it. The offset at which each line begins is
+    added to `positions`."""
     with trace.open("rb") as file:
         position = 0
         while file.peek(1)[:1].strip(b"\0"):
@@ -43,13 +44,14 @@ def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
 
 
 def _umask() -> int:
-    """That of the test. `os.umask` would change it for a moment, also for other threads."""
+    """Return this process's umask, read from /proc. `os.umask` would change it for a moment, also for other threads."""
     with open("/proc/self/status", "rb", 0) as file:
         return int(file.read(4096).partition(b"\nUmask:")[2].split()[0], 8)
 
 
 def _mode(call: Call) -> int:
-    """The last argument that strace prints in octal. The trial compares the result with the real file."""
+    """Return the permission mode that a system call passes: the last argument that strace prints in octal, or 0o666. The
+    trial later compares the result with the real file."""
     found = re.findall(r"\b0[0-7]{2,}\b", call.arguments.rpartition('"')[2])
     return int(found[-1], 8) & 0o7777 if found else 0o666
 
@@ -68,7 +70,7 @@ class Watcher(_Watcher):
         self.lines: dict[int, str] = {}
         """By call."""
         self.positions: dict[int, int] = {}
-        """Where each call begins in the trace."""
+        """This maps the number of each system call to the offset at which it begins in the trace file."""
         self.threads: set[int] = set()
         """Those that have made steps since `READY`."""
         self._escapes: list[str] = []
@@ -109,7 +111,8 @@ class Watcher(_Watcher):
         self.steps = [one for one in self.steps if not self._is_rebuilt(one.action)]
 
     def line_at(self, thread: int, position: int) -> str:
-        """Find the source line of a thread's call. A child process or a library's thread gets the latest line of any."""
+        """Return the source line that `thread` was running at this `position` of the trace, or "". For a child process or a
+        library's thread, return the latest line of any thread."""
         for marked in (self._marked.get(thread, []), self._marked[0]):
             if at := bisect_right(marked, position, key=lambda mark: mark[0]):
                 return marked[at - 1][1]
@@ -171,7 +174,8 @@ class Watcher(_Watcher):
         return [Chmod(node, _mode(call))] if node and node not in self.targets else []
 
     def forget_modes(self) -> None:
-        """Give up on modes, because something that the trace lacks has set one."""
+        """Remove all permission modes from the recording. This is needed when something that the trace does not show has
+        set a mode."""
         steps = (step for step in self.steps if not isinstance(step.action, Chmod))
         self.steps = [replace(step, action=_with_mode([step.action], None)[0]) for step in steps]
 

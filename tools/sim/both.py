@@ -74,7 +74,7 @@ class ClusterFactory:
         self._peers: dict[str, Progress | str] = {}
         """At the end of the block. Of a peer that did not answer, only its state."""
         self._ready_ms = 0
-        """The wall time at which the test got its cluster."""
+        """This is the wall time at which the cluster was ready and was given to the test, or 0 before that."""
         self._simulated_ends: list[PeerEnd] = []
 
     def __call__(
@@ -113,7 +113,8 @@ class ClusterFactory:
                 self._judge_ends(cluster)
 
     def _judge_ends(self, cluster: Cluster) -> None:
-        """A peer's bug fails the test. Any other end may be meant, for a test can also send signals or delete files."""
+        """Record each peer's unrequested exit for the test's report. An exit that a bug has caused fails the test. Any
+        other is at most a remark, because a test can also send signals or delete files on purpose."""
         for end in sorted(self._ends(cluster)):
             self._faults.events.append((end.time_ms, end.peer, f"is down: {end.why}"))
             if end.traceback:
@@ -131,8 +132,11 @@ class ClusterFactory:
     def _note_simulated_end(
         self, cluster: SimCluster, seen: set[BaseException], kind: str, _: float, name: str, *rest: object
     ) -> None:
-        """Listens to the trace of the simulated peers. Most of their bugs end the whole world at once, but not a failed
-        assertion in a commit. `seen` are the errors that were noted before."""
+        """Listen to the trace of the simulated peers, and record each crash that the test has not ordered directly.
+
+        Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer. `seen`
+        are the errors that were recorded before.
+        """
         if kind != "crash" or (why := cluster._down().get(name)) in (None, KILLED, STOPPED, POWER_CUT):
             return
         died = [error for group in cluster._raft_groups() for peer, error in group._died if error not in seen]

@@ -381,7 +381,8 @@ class SimCluster(CrashableGroups):
         self._members_changed(group)
 
     def _are_known(self, controllers: set[str]) -> bool:
-        """Whether the peers of the shard groups know these addresses. `shardkv peer remove` waits for that too."""
+        """Return whether every running peer of the shard groups knows these addresses of controllers. `shardkv peer remove`
+        waits for that too."""
         replicas = (alive.replica for group in self._groups.values() for alive in group.peers.values())
         return all(controllers <= set(replica.controllers()) for replica in replicas if replica is not None)
 

@@ -108,7 +108,8 @@ class CrashableGroups(Cluster):
         await trio.lowlevel.checkpoint()
 
     async def _flush_now(self, gids: Sequence[int]) -> None:
-        """The timers of simulated peers cost no real time."""
+        """Do nothing: `settle` can wait for the timers by which simulated peers store their state, because they cost no
+        real time."""
 
     async def _start(self, name: str, limit_s: float) -> None:
         __tracebackhide__ = True

@@ -44,7 +44,7 @@ PROMISES = (1, 2, 2, 3)
 """At which send behind a sync a strike comes. Always the first would never let an exchange get far."""
 IN_A_SYNC = ("in fsync", "in fdatasync")
 AT_A_PACKET = 0.3
-"""How likely a fault of a connection strikes at each packet, if it waits for one."""
+"""A random fault that waits for a packet breaks the connection of each packet with this probability."""
 
 Aim = Callable[[str, float], float]
 """How likely a strike is at a moment, given its name and weight."""
@@ -148,8 +148,11 @@ def _cut(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
 
 
 def _break(kind: str, world: World, name: str, rng: Random) -> Callable[[], None]:
-    """Break all connections of the host now, or wait for a packet and break only its connection. Short connections would
-    escape the first way, and idle ones the second."""
+    """Inject a random fault of this `kind` into the connections of the host `name`, and return the function that ends it.
+
+    The fault either breaks all of the host's connections now, or waits for a packet and breaks only its connection. Short
+    connections would escape the first way, and idle ones the second.
+    """
     net = world.net
 
     def at_a_packet(end: End, when: str) -> None:

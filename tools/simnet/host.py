@@ -178,9 +178,9 @@ class Host:
         return value
 
     def unhandled_errors(self) -> list[str]:
-        """The exceptions so far in callbacks of asyncio, and in tasks that nobody has awaited: a line for each class and
-        place. asyncio only logs them, so they fail no test by themselves. A Trio host has none, because there they end
-        the world."""
+        """Return a line for each class and place of the exceptions that were raised so far in asyncio callbacks, and in
+        tasks that nobody has awaited. asyncio only logs them, so they fail no test by themselves. A Trio host has none,
+        because there they end the world."""
         errors, loop = Doubts(unhandled=dict(self._system.doubts.unhandled)), self._system.loop
         for error, at_s in loop.unseen_errors() if loop is not None else ():
             errors.note_error(error, at_s)

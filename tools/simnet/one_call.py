@@ -115,7 +115,7 @@ class _Test:
     began_empty: bool = False
     is_large: bool = False
     exits: set[str] = field(default_factory=set)
-    """The remarks about checks that have ended with `sys.exit(0)`."""
+    """These are the summary's remarks about checks that have ended with `sys.exit(0)`."""
 
     @property
     def doubt(self) -> str:
@@ -146,7 +146,8 @@ class _Test:
         return sweep
 
     def _reads_newer_files(self) -> bool:
-        """Whether the check seems to have a cache that compares times."""
+        """Return whether the user's check seems to have a cache that reads a file again only if its modification time has
+        changed."""
         if self.first_looks.loaders and not self.first_looks.suspects:
             return False
         probe = replace(self, touches=True)
@@ -283,18 +284,18 @@ def _touch(folder: Path) -> None:
 
 
 class Exited(NamedTuple):
-    """The result of a function that has ended with `sys.exit(0)`."""
+    """This stands in for the result of a function that has ended with `sys.exit(0)` at the source `line`."""
 
     line: str
 
     @property
     def remark(self) -> str:
-        """For the summary, if the function is the check: its later assertions did not run."""
+        """Return the remark for the summary if it was the user's check that exited, since its later assertions did not run."""
         return f"the check ended with sys.exit(0) at {self.line}"
 
 
 def exited(error: SystemExit) -> Exited:
-    """Turn a successful exit into a result. Any other is raised again."""
+    """Turn a `SystemExit` that means success into an `Exited` result. Any other `SystemExit` is raised again."""
     __tracebackhide__ = True
     if not isinstance(error.code, int | None) or error.code:
         raise error
@@ -328,8 +329,8 @@ def is_failure(error: BaseException) -> bool:
 
 @contextmanager
 def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
-    """Make subtests raise their failures, and add them to `failures`. They would report them past `check_crashes`, and in a
-    fork to a copy of the test run, where nobody looks."""
+    """While the block runs, make subtests raise their failures, and add these to `failures`. Otherwise subtests would
+    report a failure past `check_crashes`, and in a forked process to a copy of the test run, where nobody looks."""
 
     @contextmanager
     def subtest(*_: object, **__: object) -> Iterator[None]:

@@ -227,7 +227,8 @@ async def play_half_working(world: SimWorld, what: str) -> None:
 
 
 async def play_on_a_stage(world: SimWorld, gid: int, what: str, drill: Drill, limits: NodeLimits) -> None:
-    """Start a group with fast disks, play the drill `what` on it, and end the group."""
+    """Run one scripted fault scenario: start a new group `gid` with fast disks, play `drill` on it, and end the group.
+    `what` is the drill's name, from which its random choices are seeded."""
     disks, world._disk_conditions = world._disk_conditions, DiskConditions()
     stage = Stage(world, gid, world.rng(what), limits)
     stage.group.start()

@@ -105,7 +105,8 @@ def has_unseen_error(task: asyncio.Task[Any]) -> bool:
 
 
 def error_of(task: Any) -> BaseException:
-    """The exception of a failed task. Unlike with `Task.exception`, it does not count as retrieved afterwards."""
+    """Return the exception of a failed asyncio task. Unlike `Task.exception`, this does not mark the exception as
+    retrieved."""
     error: BaseException = task._exception
     return error
 

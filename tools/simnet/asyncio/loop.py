@@ -73,7 +73,8 @@ class Loop(internals.SteppedLoop):
         self.sleep: trio.CancelScope | None = None
         """Around the wait for the next callback."""
         self.has_new_work = False
-        """Whether it has got a callback or a timer during that wait. Otherwise a socket has woken it."""
+        """This is true if the loop has been given a callback or a timer while it was waiting. Otherwise a socket has woken
+        it."""
         self.pools: WeakKeyDictionary[ThreadPoolExecutor, Pool] = WeakKeyDictionary()
         self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         self.contexts: dict[asyncio.Task[Any], Context] = {}
@@ -257,6 +258,7 @@ class Loop(internals.SteppedLoop):
         self.host.doubts.note_error(error, getattr(task, "_failed_s", self.host.simulation.clock.now))
 
     def unseen_errors(self) -> list[tuple[BaseException, float]]:
-        """The errors of the tasks that nobody has awaited so far, each with its time. asyncio has not logged them yet."""
+        """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure. asyncio has
+        not logged them yet."""
         failed: list[Any] = [task for task in self._failed if internals.has_unseen_error(task)]
         return [(internals.error_of(task), task._failed_s) for task in failed]

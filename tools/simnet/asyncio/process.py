@@ -29,7 +29,7 @@ T = TypeVar("T")
 SPINS, SPINS_S = 100, 0.001
 """So many iterations without a wait take this long. Programs poll with `sleep(0)`, and so does anyio when it cancels."""
 LATE_S = 0.001
-"""How late the loop may notice a socket, if a timer is due by then."""
+"""The event loop may notice a ready socket this many seconds late, if a timer is due by then."""
 MOST_SPINS = 1_000_000
 """After so many iterations without a wait, the world is ended."""
 

@@ -37,12 +37,14 @@ class Doubts:
     unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
     """The exceptions that asyncio only logs, by class and line: the time and text of the first, and their number."""
     logged: dict[str, tuple[float, str, int]] = field(default_factory=dict)
-    """The same for the exceptions that a program on asyncio has caught and logged as errors."""
+    """These are the exceptions that a program on asyncio has caught and logged as errors. For each class and source line,
+    this has the time and the message of the first one, and their count."""
     was_not_awaited: bool = False
-    """The test has shut down an executor in which this host still had jobs."""
+    """This is true if the test has shut down an executor in which this host still had jobs."""
 
     def note_error(self, error: BaseException, at_s: float, *, is_handled: bool = False) -> None:
-        """A callback has failed, or a task that nobody awaits. If `is_handled`, the program has logged the error itself."""
+        """Record for the test's summary that a callback, or a task that nobody awaits, has raised `error` at the time
+        `at_s`. If `is_handled`, the program has caught and logged the error itself."""
         line = own_line(reversed(list(traceback.walk_tb(error.__traceback__))))
         kind = type(error).__name__ + (f" at {line}" if line else "")
         known, new = self.logged if is_handled else self.unhandled, (at_s, str(error).partition("\n")[0][:200], 0)

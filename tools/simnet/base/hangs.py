@@ -79,7 +79,8 @@ def place(task: Task) -> str:
 
 
 def awaiting(task: Any, outer_nurseries: int = 0) -> str:
-    """Where a task of Trio or asyncio stands: the innermost line of a library, if there is one, and that of the program."""
+    """Return a phrase that says where a Trio or asyncio task is waiting: the innermost line of a library, if there is one,
+    and the line of the user's program. The task's first `outer_nurseries` nurseries are not searched."""
     frames = [(frame, line) for frame, line in _call(task, outer_nurseries) if not _is_in(frame, (*PLUMBING, "anyio"))]
     own = [(frame, line) for frame, line in frames if _is_program(frame)]
     lines = dict.fromkeys(str(Line(frame.f_code, line)) for frame, line in (*frames[-1:], *own[-1:]))
@@ -87,7 +88,8 @@ def awaiting(task: Any, outer_nurseries: int = 0) -> str:
 
 
 def _call(task: Any, outer_nurseries: int = 0) -> Frames:
-    """The frames of a task, followed by those of the first task that works for it."""
+    """Return the stack frames of a task, followed by those of the first task that it is waiting for. The task's first
+    `outer_nurseries` nurseries are not searched."""
     if isinstance(task, Task):
         frames = _frames(task)
         children: list[Any] = [child for one in task.child_nurseries[outer_nurseries:] for child in one.child_tasks]

@@ -73,7 +73,7 @@ class EventLoop(Protocol):
         """Those that have not ended."""
 
     def unseen_errors(self) -> list[tuple[BaseException, float]]:
-        """The errors of those that nobody has awaited so far, each with its time."""
+        """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure."""
 
     async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
         """Await a function of Trio in one of them."""

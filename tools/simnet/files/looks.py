@@ -31,28 +31,31 @@ def can_cache(*codes: CodeType) -> bool:
 
 
 class Snapshot(ModuleState):
-    """The objects that a check can reach at one moment. It keeps only their hashes, so that their files still close."""
+    """This records the objects that the user's check can reach at one moment, so that later changes to them can be found.
+    It keeps only their hashes, so that their files still close when they are dropped."""
 
     def __init__(self, check: Callable[..., object]) -> None:
         super().__init__()
         self._unchanged: set[int] = set()
-        """The objects that `has_changed` need not walk again."""
+        """These are the ids of the objects that are known to be unchanged, so that `has_changed` need not walk them again."""
         with for_real():
             found = ModuleState().watch(partial(check))
             self._functions = [thing for thing in found if type(thing) is FunctionType]
             self._hashes = dict(self._walk(found))
 
     def _is_own(self, module: Any) -> bool:
-        """A library's objects count too, because a cache is often one of them."""
+        """Return whether the objects of this module are recorded. All are, except those of the standard library and of test
+        tools: a cache is often a library's object."""
         package = str(module).partition(".")[0]
         return package not in sys.stdlib_module_names and package not in TOOLS
 
     def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:
-        """A proxy, such as Flask's `request`, is not asked for attributes: that would run its code."""
+        """Return a summary of an object, and the objects that it holds. A proxy, such as Flask's `request`, is not asked
+        for attributes, because that would run its code."""
         return (type(thing), gc.get_referents(thing)) if hasattr(type(thing), "__getattr__") else super()._parts(thing)
 
     def _walk(self, roots: Iterable[Any]) -> Iterator[tuple[int, int]]:
-        """Yield the id of each object that these reach, with a hash of what it holds directly."""
+        """Yield the id of each object that can be reached from `roots`, with a hash of what it holds directly."""
         waiting = list(roots)
         seen: dict[int, Any] = {}
         while waiting and len(seen) < MOST_COMPARED:
@@ -65,7 +68,8 @@ class Snapshot(ModuleState):
                 yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
 
     def has_changed(self, before: Snapshot, frame: FrameType, result: object) -> bool:
-        """Whether a returning function uses an object that was created or changed between the two snapshots."""
+        """Return whether the function of `frame`, which is returning `result`, uses an object that was created or changed
+        between the snapshot `before` and this one."""
         code = frame.f_code
         named = [frame.f_globals.get(name) for name in code.co_names]
         if is_installed(code.co_filename) and any(issubclass(type(thing), dict) for thing in named):
@@ -92,7 +96,8 @@ class Looks:
     loaders: dict[Line, object] = field(default_factory=dict)
     """The functions that can read a file, but returned before any was opened, with their results."""
     suspects: set[Line] = field(default_factory=set)
-    """The loaders that use an object which `setup` or the action has changed. Only these can answer for the action."""
+    """These are the source lines of the check's loading functions that use an object which `setup` or the action has
+    changed. Only they can answer from the action's memory instead of the disk."""
 
     def add(self, path: str, *, opens: bool, has_contents: bool) -> None:
         """The check looks at this path."""
@@ -130,7 +135,8 @@ class Looks:
                 sys.setprofile(None)
 
     def suspect_results(self) -> dict[Line, object]:
-        """Return what each of the `suspects` has returned."""
+        """Return what each loading function has returned that may have answered from memory instead of the disk
+        (`suspects`), by source line."""
         return {line: result for line, result in self.loaders.items() if line in self.suspects}
 
     def cache(self, folder: Path) -> str:

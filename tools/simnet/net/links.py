@@ -72,11 +72,12 @@ class Links:
         those that hold."""
         self._unreachable: set[str] = set()
         self._unresolvable: set[str] = set()
-        """The hosts whose names cannot be looked up now."""
+        """These are the names of the hosts for which a DNS lookup fails now."""
         self._packet_watchers: list[Callable[[End, str], None]] = []
-        """They are called before and after each TCP packet arrives, with its sender, and may break the connection."""
+        """These functions are called before and after each TCP packet arrives, with its sender. They may break the
+        connection."""
         self._fails_lookup: Callable[[Ports, Ports], bool] = lambda asker, target: False
-        """A sweep decides with this whether one lookup fails."""
+        """A sweep sets this function, which decides whether one host's DNS lookup of another fails."""
 
     # --- packets -----------------------------------------------------------------------------------------------------
 
@@ -85,7 +86,8 @@ class Links:
         return True
 
     def _has_no_route(self, source: Ports, target: Ports) -> bool:
-        """Whether one of two hosts is unreachable."""
+        """Return whether packets between two different hosts have no route, because the test has made one of them
+        unreachable."""
         return source is not target and not self._unreachable.isdisjoint((source.name, target.name))
 
     def _between(self, source: Ports, target: Ports) -> LinkConditions:

@@ -69,7 +69,8 @@ class Ports:
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[End, None] = {}
         self.has_connected = self.has_listened = False
-        """Whether it has ever addressed another host, and ever waited at a port. That tells clients from servers."""
+        """These say whether the host has ever addressed another host, and whether it has ever listened at a port. They tell
+        clients from servers."""
         self._claims: dict[tuple[str, int], list[Claim]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_PORT

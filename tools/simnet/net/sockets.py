@@ -538,10 +538,10 @@ class _PairEnd(End):
         self._has_room()
 
     def _watch_window(self) -> None:
-        """There are no probes."""
+        """Do nothing, because a socket pair, unlike TCP, does not probe a full receive buffer."""
 
     def _drop_unsent(self) -> None:
-        """All that was written is at the other side."""
+        """Do nothing when this side dies, because all that was written to a socket pair is at the other side already."""
 
     def _transmit(self, packet: bytes) -> None:
         self._other.take(packet)

@@ -58,7 +58,7 @@ class Options(dict[tuple[int, int], int]):
 
     @property
     def user_timeout_s(self) -> float:
-        """TCP_USER_TIMEOUT, or infinity if it is not set."""
+        """Return the socket option TCP_USER_TIMEOUT in seconds, or infinity if it is not set."""
         return self.get((socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 0) / 1000 or inf
 
     @property
@@ -68,7 +68,7 @@ class Options(dict[tuple[int, int], int]):
 
     @property
     def receive_bytes(self) -> int:
-        """The size of the receive buffer."""
+        """Return the size of the socket's receive buffer: SO_RCVBUF if it is set, and otherwise the default."""
         return self.get((socket.SOL_SOCKET, socket.SO_RCVBUF)) or BUFFER_BYTES
 
 
@@ -132,7 +132,7 @@ class End(Waitable):
         self.swallowed = False
         """Something on the way acknowledges what this side sends, and passes nothing on."""
         self._silenced = False
-        """Something on the way drops all packets of this connection, for good."""
+        """This is true if a fault drops all packets of this connection, for good."""
         self._reads_no_more = False
         """The program has shut down reading. What arrives can still be read, but reading never waits."""
         self.unread = 0
@@ -147,7 +147,7 @@ class End(Waitable):
         self._pause_s = 0.0
         self._read_meanwhile = 0
         self._read_at = 0.0
-        """When the other program last read something that this side has sent."""
+        """This is the time at which the other program last read something that this side has sent."""
         self._probes_window = False
         self._tls = False
         self._heard_at = 0.0
@@ -157,7 +157,7 @@ class End(Waitable):
 
     @property
     def far_host(self) -> Ports:
-        """The host of the other side."""
+        """Return the host at the other side of the connection."""
         return self.net._addresses.get(self.remote[0], self.host)
 
     def _tell_packet_watchers(self, when: str) -> None:
@@ -364,7 +364,8 @@ class End(Waitable):
         self._drop_unsent()
 
     def silence(self, *, full_buffer: bool) -> None:
-        """No packet of this side arrives any more. With `full_buffer` it is as if the program had written all that fits."""
+        """Drop every packet that this side of the connection sends from now on. With `full_buffer`, its send buffer also
+        counts as full, as if the program had written all that fits."""
         self._silenced = True
         if full_buffer and self.connected and not self.dead:
             self.unread = max(self.unread, self.window)
@@ -383,7 +384,8 @@ class End(Waitable):
             self._forget_if_over()
 
     def _drop_unsent(self) -> None:
-        """This side has died. What does not fit into the other side's receive buffer has never left this host."""
+        """Discard the data that this side had written but not yet sent when it died. That is whatever does not fit into the
+        other side's receive buffer."""
         if (peer := self.peer) is None or self.unread <= (room := peer.options.receive_bytes):
             return
         for packets in (peer._buffer, self._in_flight):
@@ -480,7 +482,7 @@ class End(Waitable):
             self.wake_reader()
 
     def was_reset(self) -> None:
-        """A reset has arrived."""
+        """Handle the arrival of a TCP reset: fail this side with the error that Linux would give in its state."""
         if self.over:
             self.fail(0)
         elif self.peer is None:
@@ -502,7 +504,7 @@ class End(Waitable):
     # --- what is not answered ----------------------------------------------------------------------------------------
 
     def _is_answered_by(self, target: Ports) -> bool:
-        """Whether a packet would get there now, and its answer back."""
+        """Return whether a packet of this connection would reach the host `target` now, and its answer would come back."""
         reaches = self.net._reaches
         return not self._silenced and target.power.up and reaches(self.host, target) and reaches(target, self.host)
 
@@ -535,7 +537,8 @@ class End(Waitable):
             peer.answer_with_reset()
 
     def _watch_window(self) -> None:
-        """More is written than the other side's receive buffer holds, so Linux probes its window until it opens."""
+        """Begin to probe the other side's receive window until it opens, as Linux does when more is written than that
+        side's buffer holds."""
         self._probes_window, self._read_at = True, self.net._clock.now
         self.net._clock.later(RESEND_S[0], self._probe_window)
 

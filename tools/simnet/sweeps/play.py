@@ -34,7 +34,7 @@ from shardkv.tools.simnet.net.ports import Ports
 from shardkv.tools.simnet.net.tcp import End
 
 KINDS = ("crash", *OF_CONNECTIONS, "cancel")
-"""The faults that a sweep can try."""
+"""These are the kinds of fault that a sweep can try."""
 OTHER_CUTS = "all combinations with the test's own power cuts"
 MOST_COPIES = 3
 
@@ -47,7 +47,7 @@ class Point(NamedTuple):
     time_s: float
     trace: str
     kinds: tuple[str, ...] = ()
-    """The faults that can happen here. Empty at a point for power cuts."""
+    """These are the kinds of fault that can be injected at this point. The tuple is empty at a point for power cuts."""
 
     def __str__(self) -> str:
         return f"{self.host}{self.where}, after {self.time_s:.6f} s, trace {self.trace[:8]}"
@@ -159,7 +159,8 @@ class Play(trio.abc.Instrument):
         return cut is not None
 
     def _count(self, host: str, where: str, kinds: tuple[str, ...] = ()) -> Cut | None:
-        """Note a point. Returns the fault that is due there."""
+        """Record that the run has reached a point on `host` at which these `kinds` of fault can be injected. Return the
+        fault that this run is to inject there, or None."""
         world, stage = self._world, len(self.struck)
         self.found.append(point := Point(host, where, world.clock.now, world.trace.hexdigest(), kinds))
         number = len(self.found)
@@ -179,7 +180,8 @@ class Play(trio.abc.Instrument):
     # --- other faults than power cuts ----------------------------------------------------------------------------------
 
     def watch_network(self, net: Links, world: Simulation) -> None:
-        """Get to know the world. Its packets and lookups are points, as far as `kinds` asks for their faults."""
+        """Attach this run of a sweep to the world's network. Its packets and DNS lookups become points for faults, as far
+        as `kinds` asks for those faults."""
         self._world = world
         if kinds := tuple(kind for kind in breaking.EFFECTS if kind in self.kinds):
             net._packet_watchers.append(partial(self._at_a_packet, kinds))
@@ -187,14 +189,15 @@ class Play(trio.abc.Instrument):
             net._fails_lookup = self._at_a_lookup
 
     def offer(self, host: str, where: str, kinds: tuple[str, ...]) -> str:
-        """This is a point for these kinds of fault. Returns the one that the caller has to cause now, if any."""
+        """Tell the sweep that one of these `kinds` of fault could be injected now, on `host` at the place `where`. Return
+        the kind that the caller must inject, or ""."""
         if self.struck or self._difference or self._has_ended or (cut := self._count(host, where, kinds)) is None:
             return ""
         self._recovered = True
         return cut.loss
 
     def tell(self, fault: str) -> None:
-        """Put the fault that has happened into the reports."""
+        """Record the description of the fault that this run has injected, for the reports."""
         self.fault = fault
         self._world.note(fault)
 

@@ -34,7 +34,8 @@ NO_POINT = {
     "cancel": "no call inside of `with world.cancellable():` ran",
     "dns-error": "no host looked up the name of another",
 }
-"""Why a kind of fault has no point. The other kinds need a connection."""
+"""This says, for each kind of fault, why a test may have no point at which to inject it. The kinds that are not listed need
+a connection."""
 
 
 def is_timeout(error: BaseException) -> bool:
@@ -102,7 +103,8 @@ class _Point:
 
     @classmethod
     def of(cls, before: Play, number: int) -> _Point:
-        """Neighbours begin with different kinds of fault, so that each kind is tried early."""
+        """Create the point numbered `number` of the run `before`, with the faults to try there. Neighbouring points begin
+        with different kinds of fault, so that each kind is tried early."""
         kinds = deque(before.found[number - 1].kinds)
         kinds.rotate(-number)
         cuts = iter([Cut(number, kind) for kind in kinds or ["lost"]])
@@ -142,7 +144,8 @@ class Sweep:
     most: int | None = MOST_POINTS
     runs: int | None = None
     kinds: Sequence[str] = ("crash",)
-    """As the test has named them. A kind that it names itself must have a point; one of a group need not."""
+    """These are the kinds of fault as the test has named them. A kind that it names directly must have a point at which it
+    can be injected; one that comes from a name like "connections" need not."""
     most_failures: int | None = MOST_FAILURES
     """It stops when so many points have failed."""
     failures: list[tuple[Play, Ending]] = field(default_factory=list)
@@ -158,7 +161,7 @@ class Sweep:
     _runs: int = 0
     _states: int = 0
     _faults: Counter[str] = field(default_factory=Counter)
-    """How often each kind was tried, other than power cuts."""
+    """This counts how often each kind of fault was tried, other than power cuts."""
     _failed_points: int = 0
     _stopped: bool = False
 
@@ -320,7 +323,8 @@ def _without_points(first: Play) -> str:
 
 
 def _without_traffic(first: Play) -> str:
-    """The same for other kinds of fault. A marked call counts on any host."""
+    """Return a complaint if a host has no point for the faults of connections in the test's `first` run, and otherwise "".
+    A call that is marked for cancellation counts on any host."""
     if set(first.kinds) == {"cancel"}:
         return ""
     busy = first.active | {point.host for point in first.found if point.kinds != ("cancel",)}
