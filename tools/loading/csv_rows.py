@@ -146,13 +146,14 @@ class _Table:
             self._note("psql's count of rows is skipped")
             return False
         if len(cells) < width:
-            hint = "; without quoting, a value cannot have a line break" * is_export
+            hint = "; without quoting, a value cannot have a line break" if is_export else ""
             raise BadText(f"the row has only {len(cells)} of the header's {width} fields{hint}")
         if not cells[self.key_at].strip():
             raise BadText("the key is empty")
         is_value_last = (self.fields, self.value_at) == (2, 1)
         advice = "export it as CSV" if self.is_plain else f"quote a field that contains {delimiter!r}"
-        advice += ", or for an export without quoting, use --quoting none" * (self.may_be_plain and is_value_last)
+        if self.may_be_plain and is_value_last:
+            advice += ", or for an export without quoting, use --quoting none"
         if len(cells) > 2 and self.quoting == "none" and is_value_last:
             self._note(
                 f"the first {delimiter!r} ends the key, and the others are in the value: check that no key has one"

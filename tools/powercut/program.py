@@ -104,8 +104,10 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
 def _outside(recording: Recording) -> tuple[str, ...]:
     """The gap for real files that the program has written. Temporary files are gone by now, and pipes hold no data."""
     files = [repr(path) for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
-    named = ", ".join(files[:MOST_NAMED]) + f" and {len(files) - MOST_NAMED} more" * (len(files) > MOST_NAMED)
-    return (f"the loss of {named}, which the program changed outside of its copy (use relative paths)",) * bool(files)
+    named = ", ".join(files[:MOST_NAMED]) + (f" and {len(files) - MOST_NAMED} more" if len(files) > MOST_NAMED else "")
+    return (
+        (f"the loss of {named}, which the program changed outside of its copy (use relative paths)",) if files else ()
+    )
 
 
 def _unrecorded(recording: Recording, root: Path) -> tuple[str, ...]:

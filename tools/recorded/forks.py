@@ -168,7 +168,7 @@ class Forks:
         if not hangs:
             return Failure("its process has exited or was killed", DIES, stack)
         others = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
-        hint = f". A fork lacks the test's threads {others}: start those that it needs inside it" * bool(others)
+        hint = f". A fork lacks the test's threads {others}: start those that it needs inside it" if others else ""
         return Failure(f"it has not ended within timeout_s={self.timeout_s:g}{hint}", HANGS, stack.partition("\n\n")[2])
 
 

@@ -109,7 +109,7 @@ class Memory(ModuleState):
     def _owners(self, thing: Any) -> list[Any]:
         """The user's modules, functions and classes in which an attribute of this is looked up."""
         if type(thing) is ModuleType:
-            return [thing] * self._is_own(thing.__name__)
+            return [thing] if self._is_own(thing.__name__) else []
         owners = [thing] if type(thing) is FunctionType else (thing if isinstance(thing, type) else type(thing)).__mro__
         return [owner for owner in owners if self._is_own(owner.__module__)]
 

@@ -75,7 +75,7 @@ class Run:
 
 
 class _Probe(NamedTuple):
-    """This gives a forked process access to its own recording: the path of the trace, and a file for writing marks into it."""
+    """This gives a forked process access to its own recording: the trace's path, and a file for writing marks into it."""
 
     trace: Path
     marks: BinaryIO
@@ -120,7 +120,7 @@ class Trial:
                 call(self.runner, self.setup)
                 times = {} if injector and injector.fault else read_times(self.forks.folder)
             changed = self._memory.changed(self._memory.first)
-            arguments = [partial(_acknowledge, probe.mark)] * requires(self.action, 0, "acknowledge")
+            arguments = [partial(_acknowledge, probe.mark)] if requires(self.action, 0, "acknowledge") else []
             function = partial(call, self.runner, self.action, *arguments)
         probe.mark(READY)
         if names_lines:
@@ -134,7 +134,7 @@ class Trial:
             if not raised:
                 probe.mark(RETURNED)
             changed += self._memory.changed(self._memory.first)
-            gaps += ["what threads do after the action returns (join them in it)"] * has_busy_threads()
+            gaps += ["what threads do after the action returns (join them in it)"] if has_busy_threads() else []
         return [changed, raised, gaps, times]
 
     def _check(self, owed: Owed, values: list[object]) -> list[int | str]:
@@ -223,7 +223,7 @@ class Trial:
                 advice = "It must return, raise or call sys.exit: after os._exit nobody can tell whether it succeeded"
                 result = result._replace(title=f"check_crashes: {who} did not return: {result.title}. {advice}")
             error = result.error()
-            again = " This kind runs it many times, so it must be repeatable." * bool(injector and injector.fault)
+            again = " This kind runs it many times, so it must be repeatable." if injector and injector.fault else ""
             error.add_note(f"check_crashes: {who} fails, although it was not crashed.{again}")
             raise error
         marks = [one.action.text for one in watcher.steps if one.moment is BEGIN and isinstance(one.action, Mark)]
@@ -311,7 +311,7 @@ class Trial:
         if is_unread and self._memory.can_cache:
             name = min(self._written)
             self._doubt(f"the check did not open {name!r}, so a cache may have answered. Make new objects in it")
-        return ["the check opened no file that the action wrote"] * is_unread + sorted(self._exits)
+        return (["the check opened no file that the action wrote"] if is_unread else []) + sorted(self._exits)
 
     def _doubt_variables(self, changed: list[int]) -> None:
         __tracebackhide__ = True

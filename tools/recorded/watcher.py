@@ -181,8 +181,9 @@ class Watcher(_Watcher):
 
     def _on_unlink(self, call: Call) -> list[Action]:
         path = self._path(call)
-        if not (self._is_inside(path) or path in self._created or path in self.outside):
-            self._escapes += [f"removed {path}"] * ("AT_REMOVEDIR" not in call.arguments)
+        is_known = self._is_inside(path) or path in self._created or path in self.outside
+        if not is_known and "AT_REMOVEDIR" not in call.arguments:
+            self._escapes.append(f"removed {path}")
         return super()._on_unlink(call)
 
     def _on_mmap(self, call: Call) -> None:
@@ -203,7 +204,8 @@ class Watcher(_Watcher):
         elif text[0] == INHERITED:
             for number, path, is_kept in json.loads(text[1:]):
                 self._process.set(number, _Open(path=path, marks=number == call.descriptor()), not is_kept)
-                self._output.update([path] * (number in (1, 2)))
+                if number in (1, 2):
+                    self._output.add(path)
             return []
         elif text[0] == LINE:
             position, _, line = text[1:].partition(" ")

@@ -190,8 +190,8 @@ def _backup(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[]
     alike = header.shards == cluster.shards
     shards = [shard for shard in range(cluster.shards) if not (alike and shard in header.missing)]
     return Source(
-        backup_source(header.began_ms) + ", of ANOTHER cluster or a folder" * (not own),
-        "all writes since that backup" + ", and the KEYS THAT IT LEAVES OUT" * bool(header.missing and not alike),
+        backup_source(header.began_ms) + (", of ANOTHER cluster or a folder" if not own else ""),
+        "all writes since that backup" + (", and the KEYS THAT IT LEAVES OUT" if header.missing and not alike else ""),
         {shard: ShardCopy(changes[shard] if own else -1) for shard in shards},
         max(header.num, number_in(totals.changes)),
         keys,

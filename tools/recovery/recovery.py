@@ -206,7 +206,7 @@ class Recovery:
         for repair in repairs:
             matters = repair.num >= self._since or (done and repair in last.values())
             if matters and not (found and found[0].num == repair.num) and not self._has_sources_of(repair.text):
-                advice = ". If it is unfinished, run that one again, or first `shardkv ctrl cancel`" * (not done)
+                advice = ". If it is unfinished, run that one again, or first `shardkv ctrl cancel`" if not done else ""
                 raise Refused(f"another request came first. Change {repair.num} is the {repair.text}{advice}")
         ids = [one.asked.id for one in found]
         if (self._asked.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):

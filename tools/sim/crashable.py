@@ -79,7 +79,7 @@ class CrashableGroups(Cluster):
             its = group.peers[peer].node.status()
             voters = tuple(group.names.get(member.id, "") for member in its.membership.voters)
             indexes = its.commit, its.flushed.index, its.last.index
-            short = [peer] * group.peers[peer].node.no_space + short_followers(group.peers[peer].node)
+            short = ([peer] if group.peers[peer].node.no_space else []) + short_followers(group.peers[peer].node)
             recovering, no_space = its.mode is Mode.RECOVERING, tuple(group.names.get(one, "") for one in short)
             found[name] = Progress(its.role.name.lower(), its.term, *indexes, recovering, voters, no_space)
         return found

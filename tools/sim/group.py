@@ -333,7 +333,9 @@ class SimGroup:
         alive.log.conditions = alive.state.conditions = replace(disk, error=1.0) if faults.fails else disk
         alive.node.no_space = faults.is_full
         if alive.replica is not None:
-            alive.replica.on_shortage("short of space, only deletes are accepted: its disk is full" * faults.is_full)
+            alive.replica.on_shortage(
+                "short of space, only deletes are accepted: its disk is full" if faults.is_full else ""
+            )
 
     def _reads_by_lease(self, peer: int, config: RaftConfig) -> bool:
         return self._lease_reads != (peer in self._other_lease) and config == self._config

@@ -35,7 +35,7 @@ class Crash(NamedTuple):
     whole_group: bool = False
 
     def __str__(self) -> str:
-        return f"{self.peer}:{self.point}:{self.occurrence}{':group' * self.whole_group}"
+        return f"{self.peer}:{self.point}:{self.occurrence}{':group' if self.whole_group else ''}"
 
     @classmethod
     def parse(cls, text: str) -> Crash:

@@ -169,7 +169,7 @@ class SimWorld:
     def _down_lines(self, limit_s: float) -> list[str]:
         """How the report of a failed test begins."""
         hint = "cluster.client() has no deadline here, so its calls wait for ever: give it `deadline_s`"
-        return down_lines(self._down) + [hint] * (self._has_patient_client and self.now() >= limit_s)
+        return down_lines(self._down) + ([hint] if self._has_patient_client and self.now() >= limit_s else [])
 
     def _check_faults(self) -> None:
         """At the end of a test: tell it of its faults that had no effect."""

@@ -138,7 +138,7 @@ class _Test:
         if not sweep.failures and not sweep.problem and self.first_looks.unread() and self._reads_newer_files():
             self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
             sweep.run(self.run)
-        sweep.remarks += ["the folder began empty"] * self.began_empty + sorted(self.exits)
+        sweep.remarks += (["the folder began empty"] if self.began_empty else []) + sorted(self.exits)
         if self.first_looks.unread() and not self.has_opened:
             sweep.remarks.append("the check opened no file")
             for line in list(self.first_looks.loaders)[:1]:
@@ -226,7 +226,7 @@ class _Test:
 
     async def _check(self, host: Host, play: Play, before: Snapshot | None) -> None:
         __tracebackhide__ = True
-        arguments = [self.returned] * takes_returned(self.check)
+        arguments = [self.returned] if takes_returned(self.check) else []
         result, looks = None, Looks()
         play.relative_paths.looks = looks
         if not play.cuts:
@@ -290,7 +290,7 @@ class Exited(NamedTuple):
 
     @property
     def remark(self) -> str:
-        """Return the remark for the summary if it was the user's check that exited, since its later assertions did not run."""
+        """Return the remark for the summary if the user's check has exited, since its later assertions did not run."""
         return f"the check ended with sys.exit(0) at {self.line}"
 
 
@@ -340,7 +340,8 @@ def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
         except BaseException as error:  # tidy: `pytest.fail` and `pytest.skip` raise no `Exception`
             if isinstance(error, unittest.SkipTest) or type(error).__name__ in ("Skipped", "XFailed"):
                 return
-            failures.extend([error] * (is_failure(error) and not isinstance(error, SystemExit)))
+            if is_failure(error) and not isinstance(error, SystemExit):
+                failures.append(error)
             raise
 
     places = [("unittest", "TestCase", "subTest"), ("pytest", "Subtests", "test")]

@@ -168,7 +168,11 @@ class Changer:
             config = await changes.config()
             inside = sorted(config.groups)
             outside = [gid for gid in sorted(self.cluster._groups.keys() - self.gone) if gid not in config.groups]
-            kinds = ["join"] * 3 * bool(outside) + ["leave"] * 2 * (len(inside) > 1) + ["move"] * bool(inside)
+            kinds = (
+                (["join"] * 3 if outside else [])
+                + (["leave"] * 2 if len(inside) > 1 else [])
+                + (["move"] if inside else [])
+            )
             if not kinds:
                 return
             kind = self.rng.choice(kinds)

@@ -53,7 +53,7 @@ class CallLog:
         """It has written."""
         call = self._changed(file)
         call.offset, call.data = offset, data
-        call.text += f" ({len(data)} byte{'s' * (len(data) != 1)} at {offset})"
+        call.text += f" ({len(data)} byte{'s' if len(data) != 1 else ''} at {offset})"
 
     def resizes(self, file: File, size_bytes: int) -> None:
         """It is about to set the length."""

@@ -293,8 +293,9 @@ class Sweep:
         tried = [_some(self._states, "disk state")] if self._states or not faults else []
         each = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
         tried += [f"{_some(faults, 'fault')} ({each})"] if faults else []
-        states = f"{'all ' * self.is_whole}{'a sample of ' * is_bound}{' and '.join(tried)}"
-        parts = [f"{points}, {states}" + f", in {_some(self._runs, 'run')}" * (self._runs != self._states + faults)]
+        extent = ("all " if self.is_whole else "") + ("a sample of " if is_bound else "")
+        runs = "" if self._runs == self._states + faults else f", in {_some(self._runs, 'run')}"
+        parts = [f"{points}, {extent}{' and '.join(tried)}{runs}"]
         parts += [f"for more, set `runs=` above {self._runs}"] if is_bound else []
         parts += [f"the test fails at {_some(self._failed_points, 'point')}"] if self.failures else []
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
@@ -304,7 +305,7 @@ class Sweep:
 
 
 def _some(count: int, thing: str) -> str:
-    return f"{count} {thing}{'s' * (count != 1)}"
+    return f"{count} {thing}{'' if count == 1 else 's'}"
 
 
 def _without_points(first: Play) -> str:
