@@ -39,6 +39,7 @@ from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, Mo
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.records import open_record
+from shardkv.tools.sim.causes import CauseWitness
 
 
 class Watch:
@@ -156,6 +157,7 @@ class WatchedCore(RaftCore):
         self._disk = disk
         self._clock = clock
         self._before = core_now(self)
+        self._causes = CauseWitness(self.state)
         promised = watch.promised.get((gid, me), 0)
         if watch.invariants and initial.hard.mode is not Mode.FORMING and initial.hard.term < promised:
             raise InvariantBroken(f"peer {me} starts in term {initial.hard.term}, and has promised in term {promised}")
@@ -181,17 +183,24 @@ class WatchedCore(RaftCore):
 
     def on_time(self, now: float) -> None:
         """See `RaftCore.on_time`."""
+        old_events = len(self.state.events)
         super().on_time(now)
         self._look()
+        if self._watch.invariants:
+            self._causes.check(old_events)
 
     def step(self, envelope: Envelope, now: float) -> None:
         """See `RaftCore.step`."""
+        old_events = len(self.state.events)
         super().step(envelope, now)
         self._look()
+        if self._watch.invariants:
+            self._causes.check(old_events, envelope)
 
     def unreachable(self, peer: PeerId, now: float) -> None:
         """See `RaftCore.unreachable`."""
         super().unreachable(peer, now)
+        self._causes.unreachable(peer)
         if self.state.loss.lost and self.state.loss.without_lease is not None:
             self._watch.lost.add((self._gid, self.state.loss.without_lease[0]))
         self._look()
@@ -229,6 +238,8 @@ class WatchedCore(RaftCore):
             self._check_saved(save.first + len(save.entries) - 1)
         super().saved(ticket, now)
         self._look()
+        if self._watch.invariants:
+            self._causes.check(len(self.state.events))  # its own vote may have made it the leader
 
     def applied(self, index: int) -> None:
         """See `RaftCore.applied`."""
