@@ -35,3 +35,6 @@ COMPACTED = "compacted up to "
 
 COMPACTED_OFTEN = "compacted repeatedly, now up to "
 """As `COMPACTED`, but the line also stands for earlier compactions since the line before it."""
+
+ASKED = "asked by "
+"""A leader received a request for a change. The rest of the name says in words who asked, and for what."""

@@ -4,6 +4,7 @@ settings                       what a peer must be told
 server                         takes requests, and replies from the replicated state
 status, admin, metrics         what a peer says about itself
 tokens                         who may call
+askers                         tells the journal who has asked for a change
 disk, first_format             opens, repairs and watches the disk
 open_databases, rescue         notices that the disk's files were deleted, and saves them
 output                         standard output and standard error, which never block

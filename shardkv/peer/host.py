@@ -19,6 +19,7 @@ from shardkv.machine.shards import ShardRecord
 from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.admin import Admin
+from shardkv.peer.askers import Askers
 from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
 from shardkv.peer.disk import watch_disk
 from shardkv.peer.disk_views import DiskViews
@@ -113,6 +114,7 @@ class _Host:
             replica.trouble(few_files)
         self._views = DiskViews(settings.view_command, settings.directory)
         self._tokens: TokenWatch | None = None
+        self._askers = self._askers_of(replica)
         self._free_bytes: int | None = None
         self._admin = Admin(replica, lambda: self._port.status(), self._status, self._broken, self._views, stop, tasks)
         self._server = GroupServer(
@@ -194,8 +196,16 @@ class _Host:
             status["free_bytes"] = self._free_bytes
         return status
 
+    def _askers_of(self, replica: Replica) -> Askers | None:
+        """A single server without Raft has no journal."""
+        if not isinstance(replica, RaftReplica):
+            return None
+        return Askers(replica.node, authors_of(replica.settings), lambda: self._tokens._grants if self._tokens else ())
+
     def _not_for_the_group(self, call: Call) -> None:
         way = call.row.way
+        if self._askers is not None:
+            self._askers.record(call)
         if way is Way.BACKUP and self._shards is not None:
             self._shards.on_request(call, self._tasks)
         elif way in (Way.CONTROL, Way.CHANGE) and self._service is not None:

@@ -13,7 +13,7 @@ from shardkv.tools.inspect.ask.traces import old_traces, readable_traces
 from shardkv.tools.inspect.judge.timeline import Event, events
 from shardkv.tools.inspect.show.timeline_text import timeline_lines
 
-DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move")
+DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move", "compaction", "request")
 """The timeline leaves out these kinds of events, because they would drown the others. `shardkv inspect timeline` shows
 them."""
 ENDS = ("crash", "stop", "error")

@@ -180,6 +180,22 @@ def test_of_a_long_log_only_the_visible_rows_are_drawn(tab: Tab, tmp_path: Path)
 
 
 @pytest.mark.system
+def test_the_chart_comes_first_and_a_key_is_listed_without_events_unless_they_are_wanted(
+    tab: Tab, tmp_path: Path
+) -> None:
+    journal = [note(0, "start", 1), note(5, "leader", 2, 0), note(100, "stop", 2)]
+    Made(0, [INSTALL, command(3, 2, p.Put(b"order", b"1"))], 3, journal=journal).write(tmp_path)
+    load(tab, page_of(tmp_path))
+    assert tab.value("all('h2').slice(0, 2).map((one) => one.textContent)") == ["Peers over time", "Log entries"]
+    counts = "[all('#list .op').length, all('#list .event').length, by('story').offsetWidth > 0]"
+    assert tab.value(counts) == [6, 3, False]
+    choose(tab, "key", "order")
+    assert tab.value(counts) == [1, 0, True]
+    tab.click("#events")
+    assert tab.value(counts) == [4, 3, True]
+
+
+@pytest.mark.system
 def test_events_stand_between_the_entries_and_the_chart_chooses_a_range(tab: Tab, tmp_path: Path) -> None:
     journal = [note(0, "start", 1), note(5, "leader", 2, 0), note(44, "start", 2, boot=2), note(48, "leader", 3, 0, 2)]
     log = [noop(2, 2, 0), *commands(3, 4, 2), noop(5, 3, 0, 2), *commands(6, 7, 3)]

@@ -255,10 +255,12 @@ def timeline(directories: list[Path], html_file: Path | None, redact_values: boo
     ended a peer comes from its own log. If a clock went back, or two clocks differ, the order may be wrong: this is shown
     too, and the exit code is 1.
 
+    Peers since 0.9.0 also record the cause of each election, who asked for a change, and when they compacted their logs.
+
     \b
     Example: shardkv inspect timeline shardkv-data --html timeline.html
     --json: one object per event: time_ms peer gid kind term text other index until_ms boot start (what it
-    recovered, as of `info`); the last five if known.
+    recovered, as of `info`) cause; the last six if known.
     """
     if redact_values and html_file is None:
         raise click.UsageError("--redact-values needs --html")

@@ -42,7 +42,8 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     \b
     Example: shardkv inspect shardkv-data
     --json: one object: result (fine partial faulty) cluster configuration suspects peers [{name place gid peer running
-    term last committed}] findings [{severity (fault unchecked note) kind place text suspects evidence cause advice}].
+    term last committed crashes}] findings [{severity (fault unchecked note) kind place text suspects evidence
+    cause advice}].
     """
     if redact_values and html_file is None:
         raise click.UsageError("--redact-values needs --html")

@@ -49,8 +49,8 @@ class Finding:
 @dataclass(frozen=True)
 class SeenPeer:
     """A place that the verdict has read. `name` is that of its directory, and `gid` and `peer` are what its disk says.
-    `last` is the (term, index) at which its log ends, and `committed` its last index that is certainly committed. What
-    could not be read is None."""
+    `last` is the (term, index) at which its log ends, and `committed` its last index that is certainly committed.
+    `crashes` counts the runs in its journal that ended without a clean stop. What could not be read is None."""
 
     name: str
     place: str
@@ -60,6 +60,7 @@ class SeenPeer:
     term: int | None = None
     last: tuple[int, int] | None = None
     committed: int | None = None
+    crashes: int | None = None
 
 
 @dataclass(frozen=True)

@@ -31,6 +31,14 @@ from shardkv.tools.inspect.answers import ConfigRecord, Elected, Logged, Members
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Committed
+from shardkv.tools.inspect.judge.reasons import (
+    EXPLAINING,
+    NO_MAJORITY,
+    Reason,
+    election_reasons,
+    noted_event,
+    step_down_reason,
+)
 from shardkv.tools.inspect.starts import Start, starts_in
 from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
 
@@ -42,10 +50,13 @@ class Event:
     `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is, or
     group-N if that is not known. `kind` is one of start
     stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force cancel
-    unfinished move rebuild recovery error journal clock.
+    unfinished move rebuild recovery error journal clock request compaction pause deposed.
     `other` is the peer that was voted for or followed, `index` that of the entry. A
-    crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one. `order_ms` is no key:
+    crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one. A pause, and the time in
+    which a deposed leader knew of no successor, also end at `until_ms`. `order_ms` is no key:
     it is where an entry stands among the other events. `start` has what a start recovered.
+    `cause` is timeout, dead-leader, hand-over or start for a candidate or a leader, paused or no-majority for a step-down,
+    and paused or cut-off for a deposed leader. It is None if the journal does not say.
     """
 
     time_ms: int
@@ -60,6 +71,7 @@ class Event:
     boot: int | None = None
     order_ms: int = 0
     start: Start | None = None
+    cause: str | None = None
 
     def place(self) -> int:
         """What events are sorted by."""
@@ -85,7 +97,7 @@ def events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[E
     for group in groups.values():
         peers = list(group.traces.values())
         found += _in_log_order(peers, _log(group, found))
-        found += _clocks(peers)
+        found += [*_clocks(peers), *_deposed([event for event in found if event.gid == group.gid])]
     if 0 in groups:
         found += _changes(groups, max((event.time_ms for event in found), default=0))
     found += (event for trace in old for event in journal_events(trace))
@@ -125,26 +137,36 @@ def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterat
     runs = [run for one in (trace, *others) if one.gid == trace.gid for run in (*one.kept, *one.runs)]
     last: Row | None = None
     role, starts = "", iter(starts_in(trace.journal))
+    elections, resumed_ms = election_reasons(trace.journal, trace.head.peer), -AT_ONCE_MS
     for record in trace.journal:
         name = str(record["name"])
         if name == "start" and last is not None and last["name"] != "stop":
             led_ms = min(_led_until(trace, last["boot"], runs), record["time_ms"])
             yield _crash(trace, last, max(last["time_ms"], led_ms), record["time_ms"])
-        last = record
-        if name == "alive" or name.startswith(FACTS):  # they belong to the next crash, and to the last start
+        before, last = last, record
+        if name == "alive" or name.startswith(FACTS) or name in EXPLAINING:  # each belongs to another event
             continue
+        if noted := noted_event(name):
+            kind, text, lasted_ms = noted
+            began_ms, until_ms = max(record["time_ms"] - lasted_ms, 0), record["time_ms"] if lasted_ms else None
+            resumed_ms = until_ms or resumed_ms
+            yield _event(trace, began_ms, kind, record["term"], text, until_ms=until_ms, boot=record["boot"])
+            continue
+        reason = (
+            elections.get((record["boot"], record["term"]), Reason()) if name in ("candidate", "leader") else Reason()
+        )
         kind = "journal" if name not in _WORDS else "snapshot" if name == "snapshot installed" else name
         words = _WORDS.get(name, "{name} in term {term}")
         if name == "follow" and record["peer"] is None:
             kind, words = "step-down", "steps down in term {term}"
+            reason = step_down_reason(before, was_paused=record["time_ms"] <= resumed_ms + AT_ONCE_MS)
             if role.endswith("candidate"):
                 words = "stops asking for votes in term {term}"
         role = name if name in ("pre-candidate", "candidate", "leader") else role
         start = next(starts) if name == "start" else None
-        text = words.format_map(record) + (f": {start.text}" if start else "")
-        yield _event(
-            trace, record["time_ms"], kind, record["term"], text, other=record["peer"], boot=record["boot"], start=start
-        )
+        text = words.format_map(record) + (f": {start.text}" if start else reason.words)
+        more = {"other": record["peer"], "boot": record["boot"], "start": start, "cause": reason.cause}
+        yield _event(trace, record["time_ms"], kind, record["term"], text, **more)
     if last is not None and last["name"] != "stop" and not trace.head.running:
         # It ran at least until its latest entry was created.
         alive_ms = max(
@@ -159,6 +181,43 @@ def _led_until(trace: PeerTrace, boot: int, runs: Iterable[Row]) -> int:
     """The time of the last entry that the peer created as a leader during one start; 0 if no log has one."""
     terms = {line["term"] for line in trace.journal if (line["name"], line["boot"]) == ("leader", boot)}
     return max((run["to_ms"] for run in runs if run["term"] in terms), default=0)
+
+
+ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate", "pre-candidate")
+"""After an event of one of these kinds, its peer does not lead."""
+AT_ONCE_MS = 100
+"""A leader that steps down within this time of another event has done so because of that event."""
+
+
+def _deposed(group: Sequence[Event]) -> Iterator[Event]:
+    """Find the leaders of one group that still ran when a successor was elected, and did not notice it. Unexplained, they
+    look like second leaders. `group` has each peer's events in the order of its journal."""
+    own: dict[str, list[Event]] = {}
+    elected: list[tuple[Event, int]] = []
+    for event in (event for event in group if event.boot):
+        own.setdefault(event.peer, []).append(event)
+        elected += [(event, len(own[event.peer]))] * (event.kind == "leader")
+    for (old, after), (new, _) in pairwise(sorted(elected, key=lambda one: one[0].term)):
+        if old.term == new.term or old.peer == new.peer or new.cause == "hand-over":
+            continue
+        cause, why, end = None, "its journal does not say why", None
+        for event in own[old.peer][after:]:
+            if event.term >= new.term or event.kind in ("start", "stop", "crash"):
+                end = event
+                break
+            if event.kind == "pause" and (event.until_ms or 0) >= new.time_ms:
+                cause, why = "paused", "it is paused"
+            elif event.cause == NO_MAJORITY and cause is None:
+                cause, why = "cut-off", "it is cut off from the majority"
+            elif event.kind in ENDS_LEADERSHIP and cause != "cut-off":
+                end = event
+                break
+        if end is None or end.time_ms > new.time_ms + AT_ONCE_MS:
+            text, until_ms = (
+                f"has not learned yet that {new.peer} leads term {new.term}: {why}",
+                end.time_ms if end else None,
+            )
+            yield Event(new.time_ms, old.peer, old.gid, "deposed", old.term, text, until_ms=until_ms, cause=cause)
 
 
 def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import get_args
 
@@ -167,7 +168,15 @@ def _seen(disk: Disk, group: Group | None) -> SeenPeer:
         return SeenPeer(disk.label, str(disk.place), gid, peer, running)
     member = group is not None and any(other is disk for other in group.disks)
     committed = group.commitment.through(shape) if group is not None and member else shape.commit
-    return SeenPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed)
+    return SeenPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, _crashes(disk))
+
+
+def _crashes(disk: Disk) -> int | None:
+    """Count the runs that have ended without a line "stop". None for a disk without a journal."""
+    if disk.facts is None or not disk.facts.journal:
+        return None
+    names = [line.name for line in disk.facts.journal] + ["start"] * (not disk.facts.running)
+    return sum(name == "start" and before != "stop" for before, name in pairwise(names))
 
 
 def compare_group(places: Sequence[Path]) -> tuple[Group, list[Finding]]:

@@ -27,7 +27,10 @@ CHARS_MAX = 32 << 20
 """They also share this much JSON."""
 TEXT_MAX = 1000
 """The words of an operation are cut after so many characters."""
-STORY = {"leader": "election", **{kind: kind for kind in ("start", "stop", "crash", "error", "snapshot")}}
+STORY = {
+    "leader": "election",
+    **{kind: kind for kind in ("start", "stop", "crash", "error", "snapshot", "pause", "deposed", "request")},
+}
 """The kinds of events that stand between the entries, and their names there."""
 NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
 

@@ -23,12 +23,11 @@ from shardkv.tools.common.failure import NEGATIVE, fail
 from shardkv.tools.inspect.answers import ConfigRecord, Members, Move
 from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.traces import PeerTrace
-from shardkv.tools.inspect.judge.timeline import journal_events
+from shardkv.tools.inspect.judge.timeline import ENDS_LEADERSHIP, journal_events
 from shardkv.tools.inspect.words import clock
 
 PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
 """The first line: the regular expression by which ShiViz reads the rest."""
-ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate", "pre-candidate")
 
 
 @dataclass(eq=False)

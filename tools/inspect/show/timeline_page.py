@@ -28,16 +28,25 @@ from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.group_history import Fork, GroupHistory, groups_of
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Commitment
+from shardkv.tools.inspect.judge.reasons import NO_MAJORITY
 from shardkv.tools.inspect.judge.timeline import Configuration, Event, journal_events
 from shardkv.tools.inspect.words import clock, counted, ranges, span
 
 CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""
+EXPLAINED_MAX = 4
+"""The text above the chart explains so many leaders."""
+_DEPOSED = {
+    "paused": "was paused, and was replaced meanwhile",
+    "cut-off": "was cut off, and was replaced meanwhile",
+    None: "was replaced without noticing it at once; its journal does not say why",
+}
+_ALONE = "stepped down, because it was cut off or its followers were down"
 ROLE_AFTER = {
     **dict.fromkeys(("leader",), "leader"),
     **dict.fromkeys(("candidate", "pre-candidate"), "candidate"),
     **dict.fromkeys(("start", "follow", "step-down"), "follower"),
-    **dict.fromkeys(("stop", "crash"), ""),
+    **dict.fromkeys(("stop", "crash", "deposed"), ""),
 }
 """What a peer is after an event."""
 SIGNS = (
@@ -45,6 +54,9 @@ SIGNS = (
     Kind("stop", "stops in good order", "sign", sign="■"),
     Kind("crash", "crashed or was killed", "sign", BAD, "✕"),
     Kind("error", "cannot start, or ends with an error", "sign", BAD, "!"),
+    Kind("pause", "a leader is paused", "sign", BAD, "‖"),
+    Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘"),
+    Kind("request", "is asked for a change", "sign", sign="?"),
     Kind("vote", "votes", "sign", sign="◦"),
     Kind("members", "the members of the group change", "sign", sign="◆"),
 )
@@ -52,6 +64,7 @@ KINDS = (
     Kind("config", "a configuration is in force", colour=QUIET, told=True),
     Kind("move", "shards move to their new groups", "half", 3, told=True),
     *ROLES,
+    Kind("deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True),
     Kind("down", "crashed at some time in here", "dashed", BAD),
     *SIGNS,
     Kind("silent", "keeps no journal", "dashed", QUIET),
@@ -97,13 +110,13 @@ def page(
     drawn = [event for event in drawn if event.time_ms]
     lanes = [*_changes(configs, begin, axis.end), *_peers(traces, configs, drawn, begin, axis.end)]
     hint = "Times are in UTC." + " Drag across the chart to list only the entries of that range." * bool(browser)
-    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, hint, timed=True)]
+    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _lost_leaders(shown) + hint, timed=True)]
     if steps := [event for event in shown if event.kind == "client"]:
         lane, grid = _steps(steps, begin)
         lanes.append(lane)
         blocks.append(grid)
-    if browser is not None:  # the page of a test is about its steps
-        blocks.insert(len(blocks) if steps else 0, browser)
+    if browser is not None:
+        blocks.append(browser)
     groups = groups_of(traces)
     blocks.append(_logs(groups, forks or {}))
     blocks += (_side_by_side(groups[gid], fork) for gid, some in sorted((forks or {}).items()) for fork in some)
@@ -118,6 +131,21 @@ def _crashes(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
     elections = counted(sum(event.kind == "leader" for event in found), "election")
     who = f" on {len(set(crashed))} of {counted(len(traces), 'peer')}" * bool(crashed)
     return f"The disks record {counted(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
+
+
+def _lost_leaders(shown: Sequence[Event]) -> str:
+    """Explain the last few leaders that lost their group while their process lived."""
+    found: dict[tuple[str, int], str] = {}
+    for one in shown:
+        if one.kind == "deposed":
+            found[one.peer, one.term] = _DEPOSED[one.cause]
+        elif one.kind == "pause" or one.cause == NO_MAJORITY:
+            found.setdefault((one.peer, one.term), "was paused" if one.kind == "pause" else _ALONE)
+        elif one.kind == "stop" and found.get((one.peer, one.term)) == _ALONE:  # the whole group was being stopped
+            del found[one.peer, one.term]
+    told = [f"{peer}, the leader of term {term}, {what}. " for (peer, term), what in found.items()]
+    earlier = len(told) - EXPLAINED_MAX
+    return "".join(told[-EXPLAINED_MAX:]) + f"The list of events has {earlier} more such leaders. " * (earlier > 0)
 
 
 def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
@@ -184,7 +212,12 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
         at = (event.time_ms - begin) / 1000
         if event.kind in ROLE_AFTER:
             changes.append((at, ROLE_AFTER[event.kind], event.term))
-        if event.until_ms is not None:
+        if event.kind == "deposed":
+            until = end if event.until_ms is None else (event.until_ms - begin) / 1000
+            spans.append(Span("deposed", at, until, event.text, (event.cause or "deposed").replace("-", " ")))
+        elif event.cause == NO_MAJORITY:
+            spans.append(Span(NO_MAJORITY, at, None, event.text))
+        elif event.kind == "crash" and event.until_ms is not None:
             until = (event.until_ms - begin) / 1000
             spans.append(Span("down", at, until, event.text))
             at = (at + until) / 2

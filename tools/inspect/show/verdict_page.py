@@ -1,4 +1,4 @@
-"""The whole page: the verdict first, then the log browser and the timeline."""
+"""The whole page: the verdict first, then the chart of the peers, the log browser and the events."""
 
 from __future__ import annotations
 

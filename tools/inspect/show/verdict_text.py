@@ -9,6 +9,7 @@ from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, SeenPeer, Ve
 from shardkv.tools.inspect.words import counted, position
 
 COLUMNS = ("peer", "state", "term", "last entry", "committed")
+NAMED_MAX = 4
 HEADS = {"fault": "FAULT", "unchecked": "NOT CHECKED", "note": "note"}
 _RESERVATIONS = {
     "accepted-loss": "a loss was accepted",
@@ -89,6 +90,13 @@ def details(found: Finding) -> Iterator[tuple[str, str]]:
         yield "what to do", found.advice
 
 
+def _crashes(counts: dict[str, int]) -> str:
+    """Say how many crashes the journals record. The peers are named if they are few."""
+    named = f": {listed(f'{count} of {name}' for name, count in counts.items())}" if counts else ""
+    who = named if len(counts) <= NAMED_MAX else f" on {len(counts)} peers"
+    return f"The journals record {counted(sum(counts.values()), 'crash', 'crashes')}{who}."
+
+
 def lines(verdict: Verdict) -> Iterator[str]:
     """All of it, for a terminal."""
     yield headline(verdict)
@@ -101,6 +109,8 @@ def lines(verdict: Verdict) -> Iterator[str]:
         spaced = bool(more)
     yield ""
     yield what_was_seen(verdict)
+    if any(peer.crashes is not None for peer in verdict.peers):
+        yield _crashes({peer.name: peer.crashes for peer in verdict.peers if peer.crashes})
     if any(peer.last for peer in verdict.peers):
         rows = [COLUMNS, *(cells(peer, verdict) for peer in verdict.peers)]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -1,0 +1,86 @@
+"""A leader tells its journal who has asked for a change of the configuration, of the members or of the leader.
+
+The log cannot say that: a controller writes its records in its own name, and an entry with new members has no author. The
+line is written with the leader's next save, which the change itself causes. It records a request, which may still be refused.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from shardkv.peer.calls import Call
+from shardkv.peer.tokens import Grant
+from shardkv.protocol import Method
+from shardkv.raftlog.authors import OPERATOR
+from shardkv.raftlog.journal_lines import ASKED
+from shardkv.raftlog.net.access import token_id
+from shardkv.raftlog.net.client_connection import TcpRequest
+from shardkv.raftlog.node import Node
+
+
+def _groups(gids: list[int]) -> str:
+    return f"group{'s' * (len(gids) > 1)} {', '.join(map(str, gids)):.200}"
+
+
+CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
+    Method.PEER_ADD: lambda args: f"add peer {args[0]}",
+    Method.PEER_REMOVE: lambda args: f"remove peer {args[0]}",
+    Method.PEER_REPLACE: lambda args: f"replace the disk of peer {args[0]}",
+    Method.PEER_TRANSFER: lambda args: f"hand over to peer {args[0]}",
+    # These are the numbers of `shardkv.ctrler.api.Control`, which this layer may not import.
+    33: lambda args: f"begin with {_groups([gid for gid, _ in args[1]])}",
+    34: lambda args: f"let {_groups([gid for gid, _ in args[1]])} join",
+    35: lambda args: f"let {_groups(args[1])} leave",
+    36: lambda args: f"move shard {args[1]} to group {args[2]}",
+    40: lambda args: (
+        f"cancel {f'change {args[0]}' if type(args[0]) is int else 'a change'}"
+        + " and accept a loss" * (args[1] is True)
+    ),
+    46: lambda args: f"raise the feature level to {args[1]}",
+    55: lambda args: "rebuild the configuration",
+    58: lambda args: f"recover the shards of {_groups(args[1])}",
+}
+"""For each method that asks for a change, a function that puts the checked arguments of the request into words."""
+
+REMEMBERED = 64
+"""A client repeats its request until the change is done. A repeat of one of the last so many requests gets no new line."""
+
+
+class Askers:
+    """Records the requests that one peer receives. `authors` is as of `GroupServer`, and `grants` returns the tokens that
+    `shardkv token add` has made."""
+
+    def __init__(
+        self, node: Node, authors: Mapping[bytes, bytes] | None, grants: Callable[[], Iterable[Grant]]
+    ) -> None:
+        self._node = node
+        self._authors = authors
+        self._grants = grants
+        self._recent: deque[tuple[int, str, Any]] = deque(maxlen=REMEMBERED)
+
+    def record(self, call: Call) -> None:
+        """Add a line to the journal if this peer leads and the call asks for a change. Ignore any other call."""
+        request = call.request
+        if call.method not in CHANGES or not self._node.is_leader() or call.args == [None]:  # a hand-over to nobody
+            return
+        client = request._client if isinstance(request, TcpRequest) else None
+        place = f" at {client.who.rpartition(':')[0]}" if client else ""
+        line = f"{ASKED}{self._name_of(request.token)}{place} to {CHANGES[call.method](request.args)}"
+        key = (
+            self._node.core.state.term,
+            line,
+            request.args[0],
+        )  # for the controllers, this argument is the request's id
+        if key not in self._recent:
+            self._recent.append(key)
+            self._node.note(line)
+
+    def _name_of(self, token: bytes) -> str:
+        if self._authors is None:
+            return "a caller without a token"
+        if token in self._authors:
+            return "the operator" if self._authors[token] == OPERATOR else "a peer"
+        names = (f"token {grant.name}" for grant in self._grants() if token_id(grant.verifier) == token)
+        return next(names, f"a token with the id {token.hex()}")
