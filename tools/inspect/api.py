@@ -27,6 +27,7 @@ from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, read_trace, readable_traces
+from shardkv.tools.inspect.configs import shard_config_of
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
 from shardkv.tools.inspect.judge.timeline import configurations
@@ -241,11 +242,7 @@ class Disks:
             traces = readable_traces(places) or [*map(read_trace, places)]  # which raises the reason
         if not any(_is_controller(trace.head) for trace in traces):
             raise DiskError(f"{self.directory} has no controller that can be read")
-        return tuple(
-            ShardConfig(one.num, tuple(one.shards), {int(gid): tuple(names) for gid, names in one.groups.items()})
-            for one in configurations(groups_of(traces))
-            if one.finished
-        )
+        return tuple(shard_config_of(one) for one in configurations(groups_of(traces)) if one.finished)
 
     def verdict(self) -> Verdict:
         """Check every record, and compare the peers. What cannot be read is a finding, not an error."""

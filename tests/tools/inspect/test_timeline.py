@@ -16,7 +16,8 @@ from shardkv.protocol import Freeze
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.ask.traces import PeerTrace
-from shardkv.tools.inspect.judge.timeline import Configuration, events
+from shardkv.tools.inspect.configs import Configuration
+from shardkv.tools.inspect.judge.timeline import events
 from shardkv.tools.inspect.show.shiviz import HostEvent, ordered
 from shardkv.tools.inspect.show.timeline_page import page
 from shardkv.tools.inspect.summary import PeerSummary

@@ -20,8 +20,9 @@ from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.reader import is_address, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, read_traces
+from shardkv.tools.inspect.configs import Configuration, ShardMove
 from shardkv.tools.inspect.judge.diff import DiffSummary, Range, compare
-from shardkv.tools.inspect.judge.timeline import Configuration, ShardMove, configurations, events
+from shardkv.tools.inspect.judge.timeline import configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
 from shardkv.tools.inspect.show.timeline_text import timeline_lines
 from shardkv.tools.inspect.show.verdict_text import headline

@@ -26,6 +26,7 @@ from shardkv.tools.inspect import times
 from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.configs import shard_config_in
 from shardkv.tools.inspect.phrases import is_token_or_operator
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, named, safe
@@ -116,10 +117,11 @@ def _story(found: Row) -> Iterator[str]:
 _LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
 
 
-def _owners(config: str) -> Iterator[str]:
-    parts = json.loads(config or "{}")
-    for gid, peers in parts.get("Groups", {}).items():
-        shards = (shard for shard, owner in enumerate(parts["Shards"]) if owner == int(gid))
+def _owners(info: Row) -> Iterator[str]:
+    if (config := shard_config_in(info)) is None:
+        return
+    for gid, peers in config.groups.items():
+        shards = (shard for shard, owner in enumerate(config.shards) if owner == gid)
         yield f"group {gid} has {named('shard', shards)}: {', '.join(peers)}"
 
 
@@ -130,7 +132,7 @@ def _info_lines(key: str, value: Any) -> list[str]:
         return [f"{s}: {state}, num {num}, {rows} rows" for s, state, num, _, rows, *_ in value] or ["none"]
     if key in ("config", "config_committed"):
         following = "" if value["next"] is None else f", changing to {value['next']}"
-        return [f"{value['num']}{following}", *filter(None, [value.get("damaged")]), *_owners(value["json"])]
+        return [f"{value['num']}{following}", *filter(None, [value.get("damaged")]), *_owners(value)]
     return (value or ["none"]) if key == "records_wrong" else [str(value)]
 
 

@@ -17,6 +17,7 @@ from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines, maybe
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.commitment import Committed
+from shardkv.tools.inspect.configs import shard_config_in
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
@@ -66,8 +67,8 @@ class AtHand:
             return self.head.shard_count
         for path, gid in sorted(self._others.items(), key=lambda other: other[1] == 0):
             other = maybe("heading" if gid else "info", path)
-            config = (other.get("config_committed") or {}).get("json")
-            count = len(json.loads(config)["Shards"]) if config else other.get("shard_count")
+            config = shard_config_in(other.get("config_committed"))
+            count = len(config.shards) if config else other.get("shard_count")
             if count and other["cluster"] == self.head.cluster:
                 return int(count)
         return None

@@ -22,7 +22,8 @@ from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_hi
 from shardkv.tools.inspect.ask.reader import Unreadable, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
-from shardkv.tools.inspect.judge.timeline import Configuration, configurations
+from shardkv.tools.inspect.configs import Configuration
+from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.judge.write_list import runs_of_peers
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, key_meant

@@ -20,7 +20,7 @@ old configurations, with less exact times. The steps of a move come from the log
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -31,6 +31,7 @@ from shardkv.tools.inspect.answers import ConfigRecord, Elected, Logged, Members
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Committed
+from shardkv.tools.inspect.configs import Configuration, ShardMove, configuration_of
 from shardkv.tools.inspect.judge.reasons import (
     EXPLAINING,
     NO_MAJORITY,
@@ -412,56 +413,6 @@ def _owners(shards: Iterable[int]) -> str:
     return "; ".join(f"group {gid} has {ranges(shards)}" for gid, shards in sorted(owners.items())) or "no shards"
 
 
-@dataclass
-class ShardMove:
-    """One shard that a change has moved. Times are wall times in ms, None if no log says them. `rows` is how many
-    rows were installed."""
-
-    shard: int
-    source: int
-    target: int
-    freeze_ms: int | None = None
-    copy_ms: int | None = None
-    install_ms: int | None = None
-    delete_ms: int | None = None
-    rows: int | None = None
-
-
-@dataclass
-class Configuration:
-    """A configuration. The fields are the keys of `config-history --json`.
-
-    `posted_ms` is when it became the next configuration, and `in_force_ms` when it came into force. `request` is the
-    id of the client's request in hex, "" if it had none. `client` and `seq` are those of the controller's session, if
-    it used one. `source` is "log", or "history" for the controllers' state: its times are when the change began, and
-    when the last shard had moved. `committed`: its entry is certainly committed.
-
-    `finished`: it is or was in force. `cancelled` says why the change was cancelled, "" if it was not, and `cancelled_ms`
-    when. `stayed` are the shards that it did not move then, as far as that is known.
-
-    `repair` is "rebuild" or "recovery" if it comes from one, and `note` then says what was done.
-    """
-
-    num: int
-    posted_ms: int | None
-    in_force_ms: int | None
-    request: str
-    client: str | None
-    seq: int | None
-    source: str
-    committed: bool
-    groups: dict[str, list[str]]
-    shards: list[int]
-    moves: list[ShardMove] = field(default_factory=list)
-    moves_known: bool = True
-    finished: bool = False
-    cancelled: str = ""
-    cancelled_ms: int | None = None
-    stayed: list[int] = field(default_factory=list)
-    repair: str = ""
-    note: str = ""
-
-
 def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
     """All configurations that the controllers know, by number."""
     if 0 not in groups:
@@ -473,9 +424,9 @@ def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
         if record.record == "next":
             _posted(record, found, committed == "yes")
         elif record.record == "current" and committed == "yes":
-            _in_force(record, found.setdefault(record.num, replace(_known_from(record), source="log")))
+            _in_force(record, found.setdefault(record.num, replace(configuration_of(record), source="log")))
     for change in (typed(ConfigRecord, one["next"]) for trace in traces for one in trace.current if one.get("next")):
-        known = found.setdefault(change.num, _known_from(change))
+        known = found.setdefault(change.num, configuration_of(change))
         known.stayed = known.stayed or _stayed(change.shards, known.shards)
         known.cancelled = known.cancelled or CANCELS.get(change.cancelled, "")
     # A repair that was never posted leaves the record again.
@@ -501,17 +452,12 @@ def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
     return [found[num] for num in sorted(found)]
 
 
-def _known_from(record: ConfigRecord, committed: bool = True) -> Configuration:
-    posted_ms, groups, shards = record.begun_ms or None, record.groups, record.shards
-    return Configuration(record.num, posted_ms, None, record.request, None, None, "history", committed, groups, shards)
-
-
 def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
     """The configurations in the controllers' states. After a crash, the last one may not be in force yet. The outcome of a
     request names no reason if an operator cancelled."""
     current = max((one["num"] for trace in traces for one in trace.current), default=0)
     for record in (record for trace in traces for record in trace.stored):
-        config = replace(_known_from(record), posted_ms=record.time_ms or None, finished=record.num <= current)
+        config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=record.num <= current)
         config.in_force_ms = (record.end_ms or None) if config.finished else None
         config.cancelled = cause_in(record.why) or (CANCELS["yes"] if record.why else "")
         yield config
@@ -519,7 +465,7 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
 
 def _posted(record: ConfigRecord, found: dict[int, Configuration], committed: bool) -> None:
     """A write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
-    known = found.setdefault(record.num, _known_from(record, committed))
+    known = found.setdefault(record.num, configuration_of(record, committed))
     is_post = not record.installs and not record.cancelled
     if known.request != record.request or (is_post and known.source == "log"):
         return

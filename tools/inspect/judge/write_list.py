@@ -17,7 +17,8 @@ from shardkv.tools.inspect.ask.reader import Unreadable, read_each
 from shardkv.tools.inspect.ask.runs import RunList, WriteRun, list_runs
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
-from shardkv.tools.inspect.judge.timeline import Configuration, configurations
+from shardkv.tools.inspect.configs import Configuration
+from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import has_no_log
 

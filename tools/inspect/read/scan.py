@@ -6,9 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
-from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT, NEXT, config_key, unpack_change, unpack_config, unpack_past
 from shardkv.ctrler.repairs import REPAIRS, unpack_repairs
 from shardkv.machine.kv_machine import Control
@@ -28,6 +26,7 @@ from shardkv.raftlog.codec import CodecError, pack_membership
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.tools.inspect.answers import ConfigRecord, Elected, Logged, Members, Move, NewEpoch, Repaired
+from shardkv.tools.inspect.configs import config_record_of
 from shardkv.tools.inspect.read.readable import leader_in, members_in
 
 PAST = config_key(0)[: -len("0" * 15)].encode()
@@ -92,20 +91,17 @@ def record_of(key: bytes, value: bytes) -> Logged | None:
     if key == REPAIRS.encode():
         return Repaired([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
     if key == CURRENT.encode():
-        return _config(unpack_config(value), "current")
+        return config_record_of(unpack_config(value), "current")
     if key == NEXT.encode():
         change = unpack_change(value)
         steps = {
             "installs": sorted(change.installs),
             "cancelled": change.cancelled.name.lower() if change.cancelled else "",
         }
-        return _config(change.config, "next", request=change.request.hex(), begun_ms=change.time_ms, **steps)
+        return config_record_of(change.config, "next", request=change.request.hex(), begun_ms=change.time_ms, **steps)
     if key.startswith(PAST):
         past = unpack_past(value)
-        return _config(past.config, "past", request=past.request.hex(), time_ms=past.begun_ms, end_ms=past.in_force_ms)
+        return config_record_of(
+            past.config, "past", request=past.request.hex(), time_ms=past.begun_ms, end_ms=past.in_force_ms
+        )
     return None
-
-
-def _config(config: ShardConfig, record: str, **more: Any) -> ConfigRecord:
-    groups = {str(gid): list(servers) for gid, servers in config.groups.items()}
-    return ConfigRecord(config.num, list(config.shards), groups, record, **more)

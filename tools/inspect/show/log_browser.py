@@ -18,7 +18,8 @@ from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.cluster_log import ALL_ENTRIES, ClusterLog
 from shardkv.tools.inspect.ask.group_history import Fork, renewals_after
 from shardkv.tools.inspect.ask.traces import PeerTrace
-from shardkv.tools.inspect.judge.timeline import Configuration, Event
+from shardkv.tools.inspect.configs import Configuration
+from shardkv.tools.inspect.judge.timeline import Event
 from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, ranges, safe
 
 OPERATIONS_MAX = 100_000

@@ -28,8 +28,9 @@ from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.group_history import Fork, GroupHistory, groups_of
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Commitment
+from shardkv.tools.inspect.configs import Configuration
 from shardkv.tools.inspect.judge.reasons import NO_MAJORITY
-from shardkv.tools.inspect.judge.timeline import Configuration, Event, journal_events
+from shardkv.tools.inspect.judge.timeline import Event, journal_events
 from shardkv.tools.inspect.words import clock, counted, ranges, span
 
 CONFIGS_MAX = 50
