@@ -40,7 +40,8 @@ FAST_FAILOVER: Final = 5
 (`shardkv.raftlog.failover`)."""
 
 IDENTITIES: Final = 6
-"""A group has an identity, and the controllers know which one bears each number (`shardkv.ctrler.identities`)."""
+"""A group has an identity, by which the controllers tell it from another group with its number. See
+`shardkv.ctrler.identities`."""
 DUE_WORK: Final = 6
 """Controllers without a configuration store that they wait for a rebuild or a restore (`shardkv.ctrler.first_change`)."""
 
