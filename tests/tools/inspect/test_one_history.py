@@ -137,6 +137,9 @@ def test_each_answer_is_equal_or_names_the_gap(played, question: str) -> None:
     def answer(name: str) -> tuple[object, str]:
         code, out, said = run(*(word.format(folder / name, at) for word in words.split()), "--json")
         rows = [json.loads(line) for line in out.splitlines()]
+        if question in ("timeline", "shiviz"):  # the compaction is an event of its own, and the only new one
+            assert ("compacts its log" in out) == (name != "before")
+            rows = [row for row in rows if "compacts its log" not in str(row)]
         # A crash is dated by what the peer's log still has, and shiviz also tells which entries that is.
         rows = [row for row in rows if row.get("kind") != "crash" and " entry " in row.get("event", " entry ")]
         found = [json.dumps([row.get(key) for key in keys.split()]) for row in rows if row.keys() & keys.split()]
