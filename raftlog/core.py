@@ -176,6 +176,8 @@ class RaftCore:
         Return whether the group was idle.
 
         Call this when a client asks who leads, or when a connection to another peer breaks.
+
+        A group is idle if it has had no work for a while; its leader then sends heartbeats only rarely.
         """
         state = self.state
         role = state.role
@@ -197,8 +199,8 @@ class RaftCore:
     def moving(self, peer: PeerId, now: float) -> None:
         """Tell the core that a part of a long message to or from `peer` has arrived, so the peer is alive.
 
-        Heartbeats or their replies wait behind such a message, so the peer's silence does not count. This only postpones
-        timeouts: it confirms no read, extends no lease and commits nothing.
+        Heartbeats or their replies wait behind such a message on the connection, so their absence must not be taken for a
+        failure of the peer. This only postpones timeouts: it confirms no read, extends no lease and commits nothing.
         """
         state = self.state
         role = state.role
@@ -358,17 +360,19 @@ class RaftCore:
         return isinstance(role, Leader) and role.term_start <= state.commit == state.applied
 
     def lease_until(self) -> float:
-        """Return the time until which no other peer can become leader, or minus infinity if this peer has no such lease.
+        """Return the time until which no other peer can become leader (the end of this leader's lease), on the clock that
+        the caller passes as `now` elsewhere. Return minus infinity if this peer has no lease.
 
-        A read needs no round of heartbeats if the clock is still below this time *after* the value was read. Only a peer
-        with `uses_lease` may read in this way.
+        A read need not be confirmed by a majority if the clock is still below this time *after* the value was read. A peer
+        may read in this way only if lease reads are turned on for it (`CoreState.uses_lease`).
         """
         role = self.state.role
         return leadership.lease_until(self.state, role) if isinstance(role, Leader) else -INFINITY
 
     def set_no_space(self, alarm: bool) -> None:
-        """Tell the core whether this peer's disk, or the size limit of its database, is nearly full. The peer still accepts
-        entries. A leader hands over to a peer that has space."""
+        """Tell the core whether this peer is short of space: `alarm` is true if its disk is nearly full, or its database is
+        near its size limit. The peer still accepts entries. If it leads, it tries to hand the leadership to a peer that has
+        space."""
         if alarm != self.state.no_space:
             self.state.no_space = alarm
             self.state.note("no space" if alarm else "space again")
@@ -398,7 +402,8 @@ class RaftCore:
         """Propose that the voter `peer`, whose disk was lost, continues with a new disk that has the number `incarnation`.
 
         Return the position of the membership entry, or why it was refused. The change is safe only when that entry is
-        committed (see `shardkv.raftlog.membership`). `time_ms` is the group's time, for the entry.
+        committed (see `shardkv.raftlog.membership`). `time_ms` is the timestamp for the entry, in ms since 1970, and `now`
+        is the time of the monotonic clock.
         """
         state = self.state
         state.at(now)
@@ -415,7 +420,11 @@ class RaftCore:
     def propose_level(self, level: int, time_ms: int, now: float) -> None:
         """Propose to raise the group's feature level to `level`, by appending a membership entry (see
         `shardkv.raftlog.levels`). This does nothing if the log has that level already, or if this peer cannot change the
-        membership now."""
+        membership now.
+
+        A feature level is a version of the rules by which peers apply the log. `time_ms` is the timestamp for the entry, in
+        ms since 1970.
+        """
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -431,8 +440,9 @@ class RaftCore:
     # --- the disk ------------------------------------------------------------------------------------------------
 
     def saved(self, ticket: int, now: float) -> None:
-        """Tell the core that the save with this `ticket` is durable on disk. Messages that have waited for it may now
-        leave, and a leader may commit its entries."""
+        """Tell the core that a write of its term, vote and entries, which it has asked for, is now durable on disk.
+        `ticket` is the number that the core gave that request (`Save.ticket`). Messages that have waited for the write may
+        now leave, and a leader may commit the written entries."""
         state = self.state
         state.at(now)
         # A slow disk does not mean that the leader is silent.
@@ -443,8 +453,8 @@ class RaftCore:
             leadership.maybe_commit(state, state.role)
 
     def save_waits(self, now: float) -> None:
-        """Tell the core that the pending save has not begun, because the disk has no space for it. The time up to `now`
-        then does not count towards a slow or stalled disk."""
+        """Tell the core that the write to the log that it has asked for has not begun, because the disk has no space for
+        it. The time up to `now` then does not count towards a slow or stalled disk."""
         self.state.at(now)
         if self.state.durability.in_flight_since is not None:
             self.state.durability.in_flight_since = now
@@ -463,9 +473,10 @@ class RaftCore:
         """Let a peer that has lost entries vote again, if its log now has everything that it may have acknowledged before,
         durable and committed.
 
-        A leader of a later term than `recover_to` was elected without this peer, or before it lost its entries. So it
-        has everything that was committed with this peer's help. The peer may have voted in the present term and
-        forgotten it, so it does not vote in this term again.
+        That is so when the log reaches the position `state.recover_to`, which was set when the loss was found. An entry of
+        a later term is enough: a leader of such a term was elected without this peer, or before it lost its entries. So it
+        has everything that was committed with this peer's help. The peer may have voted in the present term and forgotten
+        it, so it does not vote in this term again.
         """
         state = self.state
         if state.needs_snapshot or state.installing is not None or state.went_back:
@@ -477,8 +488,9 @@ class RaftCore:
             state.note("recovered")
 
     def formed(self, now: float) -> None:
-        """Turn a new peer into a voter, after all other members have confirmed that the group is new. The peer has sent no
-        vote or acknowledgement before, and its first one waits until this change is saved."""
+        """Let this newly created peer begin to vote. Call this after all other members have confirmed that they are new
+        too, which shows that this peer is not an old member that has lost its disk. The peer has sent no vote or
+        acknowledgement before, and its first one waits until this change is saved."""
         state = self.state
         assert state.mode is Mode.FORMING, f"only a new peer can be formed, not a {state.mode.name.lower()} one"
         state.mode = Mode.VOTER
@@ -512,8 +524,8 @@ class RaftCore:
             leadership.answer_reads(state, state.role)
 
     def compacted(self, to: LogId, first_stored: int | None = None) -> None:
-        """Tell the core that the log was compacted, and now begins after the position `to`, which is at or below the
-        durable applied position.
+        """Tell the core that the log was compacted, and now begins after the position `to`, which must not be after the
+        last entry that the state machine's stored state includes.
 
         Older entries from the index `first_stored` on stay on disk for peers that are behind; by default none stay.
         """
@@ -560,20 +572,24 @@ class RaftCore:
             role.progress[peer].probe_sent = LOST_PROBE
 
     def may_drop_state(self, peer: PeerId, at: int, now: float) -> bool:
-        """Return whether `peer` may delete its state to make room for a snapshot at index `at`. Only a leader can allow
-        this, and only if a majority has the state without that peer."""
+        """Return whether `peer` may delete its state machine's data, to make room on its disk for a snapshot at index `at`.
+        Only a leader can allow this, and only if a majority has that data without that peer."""
         role = self.state.role
         return isinstance(role, Leader) and leadership.may_drop_state(self.state, role, peer, at, now)
 
     def drop_state(self) -> bool:
-        """Ask whether this follower can give up its state now, to make room for a snapshot. If the result is true, the core
-        considers the state gone, and the node must empty state/."""
+        """Ask whether this follower can delete its state machine's data now, to make room on the disk for a snapshot. If
+        the result is true, the core considers the data gone, and the caller must empty the state machine's database
+        (state/)."""
         return follower.drop_state(self.state)
 
     def begin_install(self, at: LogId) -> bool:
-        """Ask whether to install a completely received snapshot of position `at` (see `follower.begin_install`). If the
-        result is true, the node writes steps 0 to 2 of the installation (`shardkv.raftlog.storage`), and then calls
-        `installed`."""
+        """Ask whether to install a completely received snapshot, whose last included entry is at the log position `at`. The
+        result is false if the snapshot is not needed, or cannot be installed now (see `follower.begin_install`).
+
+        If the result is true, the caller must make the snapshot the peer's stored state and let the stored log begin after
+        `at` (`write_intent`, `write_flip` and `write_reset` of `shardkv.raftlog.storage`). Then it must call `installed`.
+        """
         return follower.begin_install(self.state, at)
 
     def installed(self, at: LogId, membership: Membership) -> None:

@@ -48,7 +48,8 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
 
 
 def _cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
-    """Say why this peer is about to leave its term for an election, and who leads that term, if this peer knows."""
+    """Return why this peer is starting an election, for its journal of events, and the id of the leader of the term that it
+    leaves (None if it knows none). `transfer` says that the leader has asked this peer to take over."""
     if state.last_leader is None:
         return Cause.START, None
     term, leader = state.last_leader
@@ -103,8 +104,9 @@ def lost(state: CoreState) -> bool:
 def sticky(state: CoreState, now: float) -> bool:
     """Return whether this peer must refuse its vote because it leads, or has heard a leader a short time ago.
 
-    Such a peer helps nobody to replace that leader, even in a greater term, because the leader's lease depends on this
-    rule. The exception is a leader whose process is known to have died, which has no lease (`shardkv.raftlog.failover`).
+    Such a peer helps nobody to replace that leader, even in a greater term, because the leader may answer reads alone for a
+    short time (its lease), trusting that no other leader is elected. The exception is a leader whose process is known to
+    have died, which has no lease (`shardkv.raftlog.failover`).
     """
     heard = now - state.leader_heard < state.config.election_min_s and not state.loss.lost
     return isinstance(state.role, Leader) or heard
@@ -162,7 +164,7 @@ def _give_way(state: CoreState, sender: PeerId, message: RequestVote, now: float
 
     After a leader has died, the followers campaign one after another, and two attempts may overlap
     (`shardkv.raftlog.failover`). If both won their pre-votes they could split the vote. So this peer withdraws its own
-    pre-vote if it was meant to go later.
+    pre-vote if its turn comes after the sender's: if its log is less up to date, or is equal and its id is higher.
     """
     state.loss.gives_way_until = now + state.config.heartbeat_s
     role = state.role

@@ -16,10 +16,10 @@ from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId
 
 def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
     """Record that a message from the leader of this term has arrived: follow that leader, and restart the election timer.
-    Return this peer's follower role.
+    Return the `Follower` object that holds what this peer knows as a follower.
 
-    The leader of an idle group announces that it will be silent for `silence_s` seconds. The timer then starts after that
-    silence.
+    If the group has had no work for a while, its leader sends heartbeats only rarely, and announces that it will be silent
+    for `silence_s` seconds. The timer then starts after that silence.
     """
     state.follow(leader, now)
     role = state.role
@@ -33,11 +33,12 @@ def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -
 
 
 def end_idle(state: CoreState, role: Follower, now: float) -> None:
-    """Make the follower of an idle group check on its leader now, because the leader may have gone or somebody needs it.
+    """Make the follower of an idle group check on its leader now, because the leader may have gone or somebody needs it. A
+    group is idle if it has had no work for a while; its leader then sends heartbeats only rarely.
 
     The follower asks for a heartbeat, and starts an election if none comes. The election timeout counts from one heartbeat
     interval ago, as it would in a busy group. But the election never starts earlier than `election_min_s` after the leader
-    was last heard, because the leader's lease depends on that.
+    was last heard, because the leader may answer reads alone for that long (its lease).
     """
     role.idle_until, role.asked_until = now, now + state.config.heartbeat_s / 2
     state.reset_election_timer(max(now - state.config.heartbeat_s, state.leader_heard))
@@ -118,13 +119,13 @@ def _refuse(state: CoreState, sender: PeerId, message: AppendEntries, hint: int,
 
 
 def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: float) -> None:
-    """Handle the leader's heartbeat: take over its commit index, and reply at once. The reply confirms only what is durable
-    already, so it need not wait for the disk (rule 4 of `shardkv.raftlog.core`). The commit index in a heartbeat is never
-    beyond what this peer has acknowledged.
+    """Handle the leader's heartbeat: adopt the commit index in it, and reply at once. The reply confirms only what is
+    durable already, so it need not wait for the disk. The commit index in a heartbeat is never beyond what this peer has
+    acknowledged.
 
-    While the present term is not durable, the reply confirms no entry. After a crash this peer could be back in an
-    older term and accept other entries there. The leader would then announce commits for entries that this peer no
-    longer has.
+    While this peer has not yet stored its present term on disk, the reply confirms no entry. Otherwise, after a crash, this
+    peer could be back in an older term and accept other entries there. The leader would then announce commits for entries
+    that this peer no longer has.
     """
     role = hear(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
     state.keep_from = message.keep_from
@@ -169,12 +170,13 @@ def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, 
 
 
 def begin_install(state: CoreState, at: LogId) -> bool:
-    """Decide whether to install a snapshot of position `at`, which the node has received completely. If so, return True;
-    until `finish_install`, new entries are then dropped and only the term and vote (the hard state) are saved.
+    """Decide whether to install a completely received snapshot, whose last included entry is at the log position `at`. If
+    so, return True; until `finish_install`, new entries are then dropped and only the term and vote (the hard state) are
+    saved.
 
-    Return False if the snapshot brings nothing new, or while the present term is not durable (rule 5 of
-    `shardkv.raftlog.core`); the leader then sends the snapshot again. A peer that has lost its state accepts any snapshot
-    from which its log goes on.
+    Return False if the snapshot brings nothing new, or if this peer leads, or while its present term is not yet stored on
+    disk; if the snapshot is still needed, the leader sends the snapshot again. A peer that has lost its state machine's
+    data also accepts an older snapshot, as long as the snapshot reaches its last applied index.
     """
     needed = at.index > state.commit or (state.needs_snapshot and at.index >= state.applied)
     if not needed or not state.durability.hard_durable or isinstance(state.role, Leader):
@@ -188,8 +190,9 @@ def begin_install(state: CoreState, at: LogId) -> bool:
 
 
 def drop_state(state: CoreState) -> bool:
-    """Mark this follower's state as deleted, to make room on the disk for a snapshot. From now on the peer has its log but
-    no state. Return False, and change nothing, if the peer is not a follower or is installing a snapshot."""
+    """Mark this follower's state machine data as deleted, to make room on the disk for a snapshot. From now on the peer has
+    its log but nothing to apply it to, until a snapshot is installed. Return False, and change nothing, if the peer is not
+    a follower or is installing a snapshot."""
     if state.installing is not None or not isinstance(state.role, Follower):
         return False
     state.needs_snapshot = True

@@ -41,9 +41,10 @@ class Sender(NamedTuple):
 
 
 def refusal(committed: Membership, latest: Membership, sender: Sender, *, request: bool, first: int = 0) -> str:
-    """Return why a peer must ignore the messages of `sender`, or "" if it may take them. It ignores a removed member, and a
-    member's old disk after a replacement. `request` says whether the question is about requests (`messages.Request`) or
-    about replies.
+    """Return why a peer must ignore the messages of `sender`, or "" if it may take them. It ignores a removed member. It
+    also ignores a member that runs on its old disk after that disk was replaced, which shows in too low an incarnation
+    (disk number). `request` says whether the question is about requests (such as requests for votes, entries and
+    heartbeats; see `messages.Request`) or about replies.
 
     `committed` is the receiver's membership at its commit index, and `latest` the last one in its log. If it has no log
     yet, it goes by `first`, the lowest incarnation that its settings allow. A higher incarnation than the expected one is

@@ -11,8 +11,12 @@ from enum import StrEnum
 
 
 class Cause(StrEnum):
-    """Why a peer asks for votes, as far as the peer itself can tell. This line follows each line "candidate". Its `peer` is
-    the leader of the term before, or None if the candidate knew no leader of that term."""
+    """This says why a peer has started an election, as far as the peer itself can tell.
+
+    Each value is the text of a line in the peer's journal, the history of events that it keeps on disk. Such a line follows
+    each line "candidate". The line's field `peer` is the leader of the term before, or None if the candidate knew no leader
+    of that term.
+    """
 
     TIMEOUT = "election cause: timeout"
     """The candidate has heard no leader for its election timeout, and none of the other causes applies."""

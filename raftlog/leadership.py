@@ -56,8 +56,12 @@ def append_empty(state: CoreState, leader: Leader) -> LogId:
 
 
 def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
-    """Make the leader track exactly the other members of the present membership, with a `Progress` for each. A peer that
-    replaces a lost one gets a fresh `Progress`, and does not count for a majority until it reports that it has recovered."""
+    """Bring the leader's list of followers in line with the present membership: keep a `Progress` (the record of how far a
+    follower's log has got) for each other member, and for nobody else.
+
+    A peer that replaces one with a lost disk gets a fresh record, and does not count for a majority until it reports that
+    it has caught up. `state` is this peer's Raft state, and `leader` is what it keeps track of as the leader.
+    """
     peers = state.peers()
     for peer in peers:
         incarnation = state.membership.incarnation_of(peer) or 0
@@ -87,8 +91,9 @@ class ProposalRefusal(IntEnum):
 def propose(
     state: CoreState, leader: Leader, proposals: Sequence[Proposal], now: float
 ) -> list[LogId | ProposalRefusal]:
-    """Append to the leader's log, in order, each proposal for which there is room. Return a position or a refusal for each
-    proposal."""
+    """Append to the leader's log, in order, each proposal that fits within the limit on uncommitted bytes. Return, for each
+    proposal, its position in the log or why it was refused. All are refused while the leader is handing over to another
+    peer."""
     outcomes: list[LogId | ProposalRefusal] = []
     room = proposal_room_bytes(state)
     for proposal in proposals:
@@ -132,13 +137,13 @@ def _append(state: CoreState, leader: Leader, proposals: Sequence[Proposal]) -> 
 
 
 def replicate(state: CoreState, leader: Leader, now: float) -> None:
-    """Send each peer the entries that it may get now. Peers that need the same entries share one message, which is
-    encoded once.
+    """Send each peer the entries that it may get now. Peers that need the same entries share one message, which is encoded
+    once.
 
-    A learner gets nothing before the first entry of this term is committed. Otherwise it could be the only running peer
-    with an entry of this term. A candidate that holds the learner's uncommitted promotion would then need its vote in vain,
-    and the learner itself does not campaign. Holding entries back is safe: it looks like a slow network, and a learner
-    counts for no majority.
+    A learner (a member that does not vote) gets nothing before the first entry of this term is committed. Otherwise it
+    could be the only running peer with an entry of this term. A candidate whose log already makes the learner a voter would
+    then need the learner's vote, and be refused for its older log. The learner itself does not campaign, so nobody would be
+    elected. Holding entries back is safe: it looks like a slow network, and a learner counts for no majority.
     """
     last = state.log.last.index
     shared: dict[int, AppendEntries] = {}
@@ -202,7 +207,11 @@ def on_entries_read(
     state: CoreState, leader: Leader, wanted: EntriesWanted, prev: LogId, entries: tuple[Entry, ...], now: float
 ) -> None:
     """Send a follower the old entries that the node has read from the disk for it, unless it no longer needs them. If
-    nothing could be read, try again when the follower is next heard."""
+    nothing could be read, try again when the follower is next heard.
+
+    `wanted` is the request for the read, and names the follower and the first index. `prev` is the log position just before
+    `entries`.
+    """
     progress = leader.progress.get(wanted.peer)
     if progress is None or not progress.reading:
         return
@@ -369,8 +378,8 @@ def maybe_commit(state: CoreState, leader: Leader) -> None:
 
 
 def on_heartbeat_time(state: CoreState, leader: Leader, now: float) -> None:
-    """Send the regular heartbeats when the leader's timer is due. In an idle group, the leader only checks whether all
-    peers have answered the last heartbeat, and then stays silent for `idle_heartbeat_s`."""
+    """Send the regular heartbeats when the leader's timer is due. If the group has had no work for a while and all peers
+    have answered the last heartbeat, the group is idle: heartbeats are then sent only every `idle_heartbeat_s` seconds."""
     idle = _is_idle(state, leader, now)
     if idle and now < leader.idle_until:
         leader.next_heartbeat = leader.idle_until
@@ -405,8 +414,9 @@ def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
 
 
 def end_idle(state: CoreState, leader: Leader) -> None:
-    """Record that the group is busy, and return to the usual interval of heartbeats if it was idle. Peers that have
-    answered one of the last two heartbeats count as heard just now, because nobody has asked them since."""
+    """Record that the group is busy, and return to the usual interval of heartbeats if it was idle. A group is idle if it
+    has had no work for a while; its leader then sends heartbeats only rarely. Peers that have answered one of the last two
+    heartbeats count as heard just now, because nobody has asked them since."""
     now = leader.busy_at = state.now
     if now < leader.idle_until:
         leader.idle_until = now
@@ -424,8 +434,9 @@ def broadcast(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Progress]], context: int) -> None:
-    """Send a heartbeat of the round numbered `context` to each of these peers. The commit index in a heartbeat is never
-    beyond what its receiver has acknowledged."""
+    """Send a heartbeat to each peer in `to`, which pairs the peer's id with the leader's record of its log. `context`
+    numbers this round of heartbeats, and comes back in the replies. The commit index in a heartbeat is never beyond what
+    its receiver has acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
     no_lease = not state.uses_lease and state.committed_level >= features.FAST_FAILOVER
     for peer, progress in to:
@@ -437,8 +448,9 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
 def _is_needed(state: CoreState, peer: PeerId) -> bool:
     """Return whether the group has no majority without `peer`, because it has at most two voters (see `Heartbeat.needed`).
 
-    The peer counts as a voter here, because a learner may be one by the time it gets the heartbeat. The voters of the
-    committed membership count too, because a later change may still be truncated.
+    `peer` is counted as a voter even if it is still a learner (a member that does not vote), because it may be promoted by
+    the time it gets the heartbeat. The voters of the committed membership count too, because a later change may still be
+    truncated.
     """
     members = state.membership
     if len(members.voters) > 2 or members.level < features.NEEDED_PEERS:
@@ -464,8 +476,12 @@ many further rounds ask all peers at once. On a slow or lossy network most reads
 
 
 def hedge(state: CoreState, leader: Leader, now: float) -> None:
-    """Send an extra heartbeat to all peers, if those that were asked first have not confirmed a read in time, or if an
-    append is not committed in time. The replies also show which appends were lost."""
+    """Send an extra heartbeat to all peers if a read or a write takes longer than the setting `read_hedge_s`, so that one
+    lost message or slow peer does not delay it further.
+
+    A read is late if the few voters that were asked to confirm the leadership for it have not answered. A write is late if
+    its entry was sent but is not committed. The replies also show which messages with entries were lost.
+    """
     read_late = now >= leader.read_due(state.config.read_hedge_s)
     append_late = now >= leader.ask_due and state.commit < state.log.last.index
     if now >= leader.ask_due:
@@ -478,8 +494,9 @@ def hedge(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
-    """Return whether this leader has heard a majority, itself included, within `election_max_s`. The silence of an idle
-    group does not count against it, nor does that of a peer with which a long message is being exchanged."""
+    """Return whether this leader has heard a majority, itself included, within `election_max_s`. Time in which the leader
+    sent hardly any heartbeats, because the group had no work, is not counted. A peer with which a long message is being
+    exchanged counts as heard."""
     members, longest_s = state.log.membership, state.config.election_max_s
     heard = int(state.me in members.voting)
     for peer, progress in leader.progress.items():
@@ -490,7 +507,8 @@ def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
 
 
 def lease_until(state: CoreState, leader: Leader) -> float:
-    """Return the time until which no other peer can have been elected, or minus infinity if this leader has no lease.
+    """Return the time until which no other peer can have been elected, or minus infinity if this leader has no lease. Until
+    that time the leader can answer reads without asking a majority.
 
     The lease counts from the time when the leader *sent* a heartbeat that a majority has confirmed. There is no lease
     before the term's first entry is applied, because only then does the state have everything that earlier leaders
@@ -507,8 +525,13 @@ def lease_until(state: CoreState, leader: Leader) -> float:
 
 
 def read(state: CoreState, leader: Leader, token: Any) -> None:
-    """Queue a linearizable read, identified by `token`, for the next round of heartbeats. It is refused if too many reads
-    wait, or if this peer has lost its state and waits for a snapshot."""
+    """Queue a linearizable read, which may be answered when a majority has confirmed this leader in the next round of
+    heartbeats.
+
+    `token` is any object by which the caller recognizes the read. It comes back with the decision, as a `ReadDone` in
+    `state.reads_done`. The read is refused if too many reads wait, or if this peer has lost its state machine's data and
+    waits for a snapshot.
+    """
     if state.needs_snapshot or leader.waiting_reads() >= state.config.reads_max:
         state.mark("reads refused")
         state.reads_done.append(ReadDone(token, False))
@@ -536,8 +559,9 @@ def begin_round(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _enough_voters(state: CoreState, leader: Leader, now: float) -> list[tuple[PeerId, Progress]] | None:
-    """Choose the voters to ask for the confirmation of a read: just enough for a majority together with this peer, and
-    those that were heard most recently. Return None if too few were heard lately."""
+    """Choose the voters that shall confirm, for a read, that this peer still leads: just enough for a majority together
+    with this peer, and those that were heard most recently. Return the id of each with the leader's record of its log, or
+    None if too few were heard lately."""
     since = now - 2 * state.config.heartbeat_s
     membership = state.membership
     wanted = membership.quorum - membership.is_voter(state.me)
@@ -559,8 +583,9 @@ def confirm_reads(state: CoreState, leader: Leader) -> None:
 
 
 def answer_reads(state: CoreState, leader: Leader) -> None:
-    """Release the reads of confirmed rounds, as soon as the state machine has applied all entries that were committed when
-    their round began."""
+    """Allow the waiting linearizable reads to be answered (by adding them to `state.reads_done`) if two things hold: a
+    majority has confirmed this leader in a round of heartbeats sent for them, and the state machine has applied all entries
+    that were committed when that round began."""
     while leader.confirmed and leader.confirmed[0].index <= state.applied:
         state.reads_done.extend(ReadDone(token, True) for token in leader.confirmed.popleft().tokens)
 
@@ -607,8 +632,9 @@ TRANSFER_PAUSE = 5
 
 
 def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
-    """If this leader is short of disk space, hand the leadership to a voter that can take writes. A handover also delays
-    deletes, so the leader waits for a while after a failed one."""
+    """If this leader is short of disk space, hand the leadership to a voter that can take writes. During a handover all
+    writes are refused, even the deletes that would free space. So after a failed handover the leader waits for a while
+    before it tries again."""
     if not state.no_space or _needs_a_short_voter(state, leader):
         return
     if leader.transfer_to is not None or now < leader.transfer_until + TRANSFER_PAUSE * state.config.election_max_s:
@@ -625,8 +651,8 @@ def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
-    """If this leader has lost its state and waits for a snapshot, hand the leadership to a voter that has a state, as soon
-    as there is one.
+    """If this leader has lost its state machine's data and waits for a snapshot, hand the leadership to a voter that has
+    its data, as soon as there is one.
 
     Such a peer leads only if nobody else could win, because it alone had the end of the log. Until it has handed over, the
     group serves no writes and no reads.
@@ -661,9 +687,10 @@ def _needs_a_short_voter(state: CoreState, leader: Leader) -> bool:
 
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
-    """Return whether `peer` may delete its state to make room for a snapshot up to the index `at`.
+    """Return whether the follower `peer` may delete its state machine's data, to make room on its disk for a snapshot up to
+    the index `at`.
 
-    Not counting `peer`, a majority must have a state and all entries up to `at`, and must have been heard lately. A new
+    Not counting `peer`, a majority must have their data and all entries up to `at`, and must have been heard lately. A new
     leader says no for a while, because at first it counts all peers as heard.
     """
     if now - leader.since <= state.config.election_max_s:
@@ -716,6 +743,6 @@ def with_incarnation(membership: Membership, peer: PeerId, incarnation: int) -> 
 
 
 def membership_proposal(membership: Membership, time_ms: int) -> Proposal:
-    """Return the proposal for a log entry that makes this the group's membership. `time_ms` is the group's time, for the
-    entry."""
+    """Return the proposal for a log entry that makes `membership` the group's membership. `time_ms` is the timestamp for
+    the entry, in ms since 1970."""
     return Proposal(dumps(pack_membership(membership)), time_ms, EntryKind.MEMBERSHIP)

@@ -141,7 +141,10 @@ class StorageStalled(StoreError):
 
 def _check_levels(message: Message) -> None:
     """Raise `UnknownLevel` if the message brings an entry or a snapshot of a feature level that this program does not
-    support, and therefore must not store."""
+    support, and therefore must not store.
+
+    A feature level is a version of the rules by which peers apply the log.
+    """
     if type(message) is AppendEntries:
         for entry in message.entries:
             check_level(entry)
@@ -153,8 +156,8 @@ class Node:
     """A `Node` runs one peer of one Raft group. It feeds messages, operations and the time to the Raft core, and carries
     out what the core asks for on the log, the state machine and the network. Each pass of its loop is called a *turn*.
 
-    `clock` is any monotonic clock in seconds that also counts suspended time. `wall_ms` is the wall time, which may
-    be wrong. `fatal(exception)` is called once if the peer must exit. It may not return.
+    `clock` is any monotonic clock in seconds that also counts suspended time. `wall_ms` is the wall time, which may be
+    wrong. `fatal(exception)` is called once if the peer must exit. It is allowed to end the process instead of returning.
     """
 
     _gather_bytes = GATHER_BYTES
@@ -234,8 +237,9 @@ class Node:
 
     @property
     def lease_reads(self) -> bool:
-        """Return whether this peer, when it leads, answers reads on the strength of its lease, without asking a majority.
-        The setting cannot change, because its followers rely on it."""
+        """Return whether this peer, when it leads, answers reads on the strength of its lease, without asking a majority. A
+        lease is the short time after a confirmed heartbeat in which no other leader can be elected. The setting cannot
+        change, because its followers rely on it."""
         return self.core.state.uses_lease
 
     def is_leader(self) -> bool:
@@ -244,7 +248,10 @@ class Node:
 
     def leader(self) -> PeerId | None:
         """Return the id of the peer that this one believes to be the leader, or None. The caller evidently needs a leader,
-        so the call also makes an idle group check that it still has one."""
+        so the call also makes an idle group check that it still has one.
+
+        A group is idle if it has had no work for a while; its leader then sends heartbeats only rarely.
+        """
         self._end_idle()
         return self.core.state.leader
 
@@ -260,8 +267,8 @@ class Node:
         self._ring()
 
     def _moving(self, peer: PeerId) -> None:
-        """Tell the core that a part of a long message to or from `peer` has arrived, so that the peer does not count as
-        silent."""
+        """Tell the core that a part of a long message to or from `peer` has arrived, so that no timeout runs out while
+        heartbeats wait behind that message."""
         self.core.moving(peer, self.clock())
 
     async def role_change(self) -> None:
@@ -292,8 +299,8 @@ class Node:
         self.wake()
 
     def _keeps_up(self) -> bool:
-        """Return whether this peer applies entries fast enough to accept new ones. Entries that it delays on purpose (see
-        `GATHER_BYTES`) do not count against it, even if a pause of this process has made them old."""
+        """Return whether this peer applies entries fast enough to accept new ones. Entries that it delays on purpose, to
+        apply several at once, do not count against it, even if a pause of this process has made them old."""
         return self._gather_until is not None or not self._backlog.is_long()
 
     @property
@@ -304,7 +311,8 @@ class Node:
 
     @no_space.setter
     def no_space(self, alarm: bool) -> None:
-        """This peer's disk or map is nearly full. Set by whoever watches the disk."""
+        """Record whether this peer is short of space: `alarm` is true if its disk is nearly full, or its database is near
+        its size limit. The code that watches the disk sets this property."""
         self._end_idle()
         self.core.set_no_space(alarm)
         self._ring()
@@ -328,8 +336,11 @@ class Node:
         return outcome
 
     def propose_level(self, level: int) -> None:
-        """Propose to raise the group's feature level to `level`. Nothing happens if that is not possible now, so callers
-        use `shardkv.raftlog.levels.GroupLevel`."""
+        """Propose to raise the group's feature level, the version of the rules by which peers apply the log, to `level`.
+
+        Nothing happens if that is not possible now, for example because this peer does not lead.
+        `shardkv.raftlog.levels.GroupLevel` repeats this call and waits for the commit, so use that instead.
+        """
         self.core.propose_level(level, self.time_ms(), self.clock())
         self._ring()
 
@@ -348,8 +359,8 @@ class Node:
         """Queue an operation, to be proposed in the next turn of the loop. This never blocks.
 
         `done` is called exactly once with the outcome, perhaps before `submit` returns: for example if this peer does not
-        lead, or its queue is full. Equal operations that have a `client` or are `idempotent` may share one log entry, and
-        then have the same outcome.
+        lead, or its queue is full. Equal operations that belong to a client's session (`operation.client`), or that the
+        caller marks as `idempotent`, may share one log entry, and then have the same outcome.
         """
         if not self.is_leader():
             done(NotLeader(self.leader()))
@@ -367,7 +378,9 @@ class Node:
             self.wake()
 
     def queue_own(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None:
-        """Queue an operation of this leader itself for the present turn. Unlike `submit`, this ignores the queue's limits."""
+        """Queue an operation that the leader issues itself, not for a client, to be proposed in the running pass of the
+        node's loop. `done` is called with the outcome. Unlike `submit`, this accepts the operation even if the queue is
+        full."""
         self._submitted.append((operation, done))
         self._submitted_bytes += submitted_size(operation)
 
@@ -392,7 +405,8 @@ class Node:
         the read is not possible, call only `done`, with the reason.
 
         With `early`, `read` may run before a majority has confirmed this leader, and its result is kept until then. With
-        `anywhere`, any peer reads its own state, which may be old. If the `caller` has gone, nothing is called.
+        `anywhere`, any peer reads its own state, which may be old. `caller` stands for the client that waits for the
+        result; if that client no longer waits, nothing is called.
         """
         if anywhere:
             self._reads.add_ready(read, done, caller)
@@ -441,7 +455,8 @@ class Node:
     # --- the loop ------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run the node's loop until `stop` is called. If this is cancelled, the caller must close the writers and files."""
+        """Run the node's loop until `stop` is called. If this is cancelled, the caller must close the node's database
+        writers and their files."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self.snapshots.receiver.clear_spare_slot()
@@ -465,14 +480,15 @@ class Node:
             raise self.failure
 
     def at_once(self, sink: Callable[[Sequence[T]], None], *, alone: bool = False) -> Callable[[Sequence[T]], None]:
-        """Wrap `sink`, a function that gives the node a batch of input, so that the node processes each batch at once, in
-        the calling task. Waking the node's own task would take as long as that turn of the loop.
+        """Wrap `sink`, a function that gives the node a batch of input, so that each call also runs one pass of the node's
+        loop at once, in the calling task. Return the wrapper. This saves waking the node's own task, which would take as
+        long as the pass.
 
-        If the turn raises, the node's own task raises the exception. With `alone`, the turn happens at once only if no
-        other request waits; otherwise the batch shares a turn and a commit with the others.
+        If the pass raises, the node's own task raises the exception. With `alone`, the pass runs at once only if no other
+        request waits; otherwise the batch is processed later, and shares a write to the disk with the other requests.
 
-        No timer fires in such a turn. After a pause of this process, messages of the leader may still wait in another
-        socket.
+        No timer fires in such a pass. After a pause of this process, the leader's messages may still wait in another
+        socket, and an election timeout would then be wrong.
         """
 
         def and_turn(batch: Sequence[T]) -> None:
@@ -495,8 +511,9 @@ class Node:
         self._alarm.by(self._due_at())
 
     def _guarded_turn(self, *, timed: bool = True) -> None:
-        """Run one turn of the loop, and keep any exception in `failure`. Such a turn is the last one, because an entry may
-        be half applied and must not reach the disk. Without `timed`, no timer fires in the turn."""
+        """Run one turn (pass) of the node's loop. If it raises, store the exception in `self.failure` instead of passing it
+        on. No turn follows after an exception, because an entry may be half applied and must not reach the disk. Without
+        `timed`, no timer fires in the turn."""
         try:
             self._turn(timed=timed)
         except Exception as failure:  # noqa: BLE001  # tidy: the node's task raises it
@@ -569,16 +586,18 @@ class Node:
         self._in_turn = False
 
     def is_blocked(self) -> bool:
-        """Return whether this peer can take no writes, because the effects in memory have reached their limit and writing
-        them to state/ is taking long. A wait for disk space does not count."""
+        """Return whether this peer can take no writes because its state machine's database is too slow. That is so if the
+        changes of applied entries that wait in memory have reached their size limit, and the running write of such changes
+        is taking long. A wait for disk space does not count."""
         slow = self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
         return slow and not self.rsm.writer.waits_for_space
 
     def _pass_on(self, now: float) -> None:
-        """Hand the leadership to the voter with the next higher id, because this leader is too slow at writing its state/.
+        """Hand the leadership to the voter with the next higher id, because this leader is too slow at writing the state
+        machine's database (state/).
 
-        Nobody knows how fast another peer's state/ is, so the leadership goes round until it reaches a peer that can write.
-        If there is none, it stays where it is after one round.
+        Nobody knows how fast another peer's database is, so the leadership goes round until it reaches a peer that can
+        write. If there is none, it stays where it is after one round.
         """
         state, (term, when, tried) = self.core.state, self._passed_on
         role, again = state.role, term == state.term
@@ -591,17 +610,19 @@ class Node:
             self.core.transfer(to, now)
 
     def _successors(self, role: Leader, now: float) -> list[PeerId]:
-        """Return the other voters that could take over from this leader: those that were heard lately and are fit to lead."""
+        """Return the other voters that could take over from this leader: those that were heard lately and are not
+        recovering from a loss of data. `role` holds what this leader knows of its followers."""
         state = self.core.state
         voters = [peer for peer in state.peers() if state.membership.is_voter(peer)]
         return [peer for peer in voters if role.progress[peer].may_lead(now - state.config.election_min_s)]
 
     def _may_gather(self) -> bool:
-        """Return whether this follower may delay applying its committed entries, to apply more at once later (see
-        `GATHER_BYTES`).
+        """Return whether this follower may delay applying its committed entries, because applying several at once takes
+        less CPU time. It may until the waiting entries have `GATHER_BYTES` bytes.
 
-        Only a turn that has saved new entries delays. So the next heartbeat makes the follower apply everything, and it
-        would not learn any sooner that the newest entry is committed.
+        Only a pass of the node's loop that has written new entries to the log may delay. So the next heartbeat, which
+        brings no entries, makes the follower apply everything. The follower would not learn any sooner that the newest
+        entry is committed.
         """
         if not self._has_saved or not self._backlog.entries or self.rsm.waiters or self.is_leader():
             return False
@@ -609,8 +630,9 @@ class Node:
         return state.log.bytes_between(state.applied, state.delivered) < self._gather_bytes
 
     def _fitting(self, most: int) -> int:
-        """Return how many of the first `most` submitted operations may be proposed now, given the room in the log. The
-        others stay in the queue, because clients would only send them again if they were refused."""
+        """Return how many of the first `most` operations in the queue of submitted ones may be proposed now, within the
+        limit on uncommitted bytes in the log. The others stay in the queue, because clients would only send them again if
+        they were refused."""
         if not self.is_leader():
             return most  # they are refused
         if self._backlog.entries or self._backlog.is_full():
@@ -640,9 +662,9 @@ class Node:
     def is_out_of_space(self) -> bool:
         """Return whether this leader can take no operation at all for lack of disk space, not even a delete.
 
-        That is so if its own reserve of space is used up, or if an entry has long waited for a majority that is short of
-        space. The waiting time is the only sign, because followers report only that they are short, not whether they can
-        still save.
+        That is so if it has used up the space that it set aside for working on a full disk, or if an entry has long waited
+        for a majority that is short of space. The waiting time is the only sign, because followers report only that they
+        are short, not whether they can still save.
         """
         if self.log.missing_bytes() or self.rsm.writer.missing_bytes():
             return True
@@ -657,7 +679,10 @@ class Node:
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
         """Encode these operations as the data of one log entry, in the format of the group's present feature level. The
-        level may have changed since the operations were submitted."""
+        level may have changed since the operations were submitted.
+
+        A feature level is a version of the rules by which peers apply the log.
+        """
         if self.core.state.membership.level < features.AUTHORS:
             operations = [Operation(*operation) for operation in operations]  # without their tokens
         return encode_operations(operations)
@@ -683,8 +708,9 @@ class Node:
                 self.rsm.add_waiter(outcome, [op for op, _ in batch], [done for _, done in batch])
 
     def _carry_out_all(self) -> None:
-        """Do everything that the core asks for (send, save, apply) until it asks for nothing more. Messages are sent before
-        the commit of the log, because that commit may block the event loop (`Writer.commit_inline`)."""
+        """Do everything that the Raft core asks for (send, save, apply) until it asks for nothing more. Messages are sent
+        before the log's database transaction is committed, because that commit may block the event loop
+        (`Writer.commit_inline`)."""
         while True:
             while (effects := self.core.take_effects()) is not NOTHING:
                 self._carry_out(effects)
@@ -721,8 +747,8 @@ class Node:
         return True
 
     def note(self, name: str) -> None:
-        """Add a line with this text to the peer's journal of events. The line is written with the next save of the log, and
-        does not cause one."""
+        """Add a line with the text `name` to the peer's journal, the history of events that it keeps on disk. The line is
+        written together with the next write to the Raft log, and causes no write of its own."""
         self._note([JournalEvent(name, self.core.state.term, None)])
 
     def _note(self, events: Sequence[JournalEvent]) -> None:
@@ -772,8 +798,9 @@ class Node:
         """Take one step towards a snapshot that includes the entry `index`, with the log compacted up to it. Return whether
         that is done, and the index of the log's last entry. Call this again until it is done.
 
-        A leader whose log ends before `index` appends an empty entry, so the snapshot can be newer than the log of any peer
-        that is down. With `prepare` nothing is compacted, and the result says whether the entry is applied.
+        If a leader's log ends before `index`, each call appends an empty entry. So a caller can choose an `index` beyond
+        the log of every peer that is down. With `prepare` nothing is compacted, and the first result says whether the entry
+        `index` is applied.
         """
         log = self.core.state.log
         if self._stopping or self.failure is not None:
@@ -785,8 +812,11 @@ class Node:
         return done, log.last.index
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """Take the waiting lines of the peer's journal, followed by a new line `name`. The caller must write them to disk.
-        Once the node is stopping, no lines are returned."""
+        """Hand over the journal lines that are not written yet, followed by a new line with the text `name`. The node
+        forgets the returned lines, so the caller must write them to disk. Once the node is stopping, no lines are returned.
+
+        The journal is the history of events, such as starts and elections, that a peer keeps on disk.
+        """
         if self._stopping:  # the next start knows a clean stop by the last line
             return []
         self.note(name)
@@ -827,8 +857,8 @@ class Node:
         return not self.is_leader()
 
     async def stop(self) -> None:
-        """Shut the node down cleanly: hand over the leadership, write the applied effects and the journal to disk, and
-        answer every waiting request. Then `run` returns."""
+        """Shut the node down cleanly: hand over the leadership, write the state machine's latest changes and the peer's
+        journal of events to disk, and answer every waiting request. Then `run` returns."""
         await self.hand_over()
         self._gather_bytes = 0
         self._ring()

@@ -21,7 +21,8 @@ from shardkv.store.engine import Writer
 
 
 class _Node(SendingNode, Protocol):
-    """This protocol lists the parts of a `Node` that `NodeSnapshots` uses, beyond those that its senders use."""
+    """This protocol lists the parts of a `Node`, the object that runs one Raft peer, that `NodeSnapshots` needs to receive
+    and install snapshots. The parts that are needed to send them are inherited from `SendingNode`."""
 
     log: Writer
     _backlog: Backlog
@@ -33,8 +34,9 @@ class _Node(SendingNode, Protocol):
 
 
 class NodeSnapshots:
-    """This holds one node's receiver and senders of snapshots. It passes messages to them, and is the `SnapshotHost`
-    through which the receiver acts on the node."""
+    """This handles the snapshots that one Raft peer (`node`) sends and receives. It holds the objects that do the
+    transfers, one `SnapshotReceiver` and two `SnapshotSender`s, and passes incoming messages to them. The receiver calls
+    back into this object to reply to the leader and to install a snapshot in the node."""
 
     def __init__(self, node: _Node) -> None:
         self._node = node
@@ -44,7 +46,8 @@ class NodeSnapshots:
         self._to_voter, self._to_learner = self._senders = SnapshotSender(node), SnapshotSender(node)
 
     def on_message(self, envelope: Envelope) -> None:
-        """Pass a chunk of a snapshot to the receiver, or a reply to a chunk to the senders."""
+        """Handle an incoming message of a snapshot transfer. A chunk of a snapshot goes to the object that collects
+        snapshots for this peer. A reply to a chunk goes to the objects that send snapshots to other peers."""
         if isinstance(envelope.message, SnapshotChunk):
             self.receiver.on_chunk(envelope)
             return
@@ -55,11 +58,12 @@ class NodeSnapshots:
     # --- sending -----------------------------------------------------------------------------------------------------
 
     def send_to(self, peer: PeerId, nursery: trio.Nursery) -> None:
-        """Start a task in `nursery` that sends a snapshot to `peer`. If that is not possible now, tell the core to ask again.
+        """Start a task in `nursery` that sends a snapshot to `peer`. If that is not possible now, tell the Raft core, which
+        asks again when it next hears from the peer.
 
-        Voters and learners have separate senders, because a majority may need a voter, which must not wait for a learner.
-        Cancelling the learner's snapshot instead would not do: a voter that asks again and again would keep out the learner
-        that is to replace it.
+        One snapshot to a voter and one to a learner (a member that does not vote yet) can be under way at the same time,
+        because a majority may need a voter, which must not wait for a learner. Cancelling the learner's snapshot instead
+        would not do: a voter that asks again and again would keep out the learner that is to replace it.
         """
         core = self._node.core
         state = core.state
@@ -80,8 +84,8 @@ class NodeSnapshots:
     # --- what the receiver calls -------------------------------------------------------------------------------------
 
     def has(self, at: LogId) -> bool:
-        """Return whether a snapshot of position `at` is unnecessary, because this peer has a state and knows all entries
-        up to there to be committed."""
+        """Return whether a snapshot of position `at` is unnecessary, because this peer has not lost its state machine's
+        data, and knows all entries up to there to be committed."""
         state = self._node.core.state
         return at.index <= state.commit and not state.needs_snapshot
 
@@ -95,29 +99,37 @@ class NodeSnapshots:
         after: bytes = b"",
         space: SnapshotSpace = SnapshotSpace.ENOUGH,
     ) -> None:
-        """Answer a chunk of a snapshot from the peer `to`, in the present term. `wanted` is the number of the next chunk
-        that this peer needs; the other arguments are also fields of `SnapshotReply`."""
+        """Answer a chunk of a snapshot that the peer `to` has sent, in the present term.
+
+        `snapshot` identifies the transfer, as the chunk did. `wanted` is the number of the next chunk that this peer needs,
+        and `after` is the row after which that chunk must begin. `installed` says that the whole snapshot is installed and
+        durable. `space` says whether this peer's disk has room for the snapshot.
+        """
         core = self._node.core
         core.acknowledge_snapshot(to, SnapshotReply(core.state.term, snapshot, wanted, installed, after, space))
         self._node._ring()
 
     def make_room(self, size_bytes: int) -> None:
-        """Delete the records of earlier states, if the disk cannot hold both them and a snapshot of this size."""
+        """Free disk space for a snapshot of `size_bytes` that the leader offers. A peer may keep a record of its latest
+        writes, for `shardkv inspect`; that record is deleted if the disk cannot hold both it and the snapshot."""
         self._node.rsm.make_room(size_bytes)
 
     def drop_state(self) -> bool:
-        """Ask whether the present state can be deleted now, to make room for a snapshot. That needs all committed entries
-        to be applied. If the result is true, the caller must empty state/ and then call `state_dropped`."""
+        """Ask whether the state machine's present data can be deleted now, to make room for a snapshot. That needs all
+        committed entries to be applied. If the result is true, the caller must empty the state machine's database (state/)
+        and then call `state_dropped`."""
         return not self._node._backlog.entries and self._node.core.drop_state()
 
     def state_dropped(self) -> None:
-        """Make the node read state/ again, after the receiver has durably emptied it, and record that in the journal."""
+        """Tell the node that the state machine's database (state/) was durably emptied to make room for a snapshot. The
+        node reads the database again, and notes the event in the peer's journal of events."""
         self._node.rsm.reopen()
         self._node.note("state dropped")
         self._node._ring()
 
     def refresh_view(self) -> None:
-        """Renew the read transaction of the present state, so that LMDB can use freed pages again."""
+        """Replace the long-lived read transaction through which the node reads the state machine's database with a fresh
+        one. LMDB cannot reuse freed pages while an older read transaction is open."""
         if not self._node._stopping:
             self._node.rsm.overlay.refresh()
 
@@ -136,7 +148,11 @@ class NodeSnapshots:
         node._ring()
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """Take the waiting lines of the peer's journal, followed by a new line `name`. The caller must write them to disk."""
+        """Hand over the journal lines that are not written yet, followed by a new line with the text `name`. The node
+        forgets the returned lines, so the caller must write them to disk.
+
+        The journal is the history of events, such as starts and elections, that a peer keeps on disk.
+        """
         return self._node.journal_with(name)
 
     def trouble(self, text: str) -> None:

@@ -32,7 +32,8 @@ TIME_CHECK_S = 0.25
 
 
 class _Node(Protocol):
-    """This protocol lists the parts of a `Node` that `NodeTime` uses."""
+    """This protocol lists the parts of a `Node`, the object that runs one Raft peer, that `NodeTime` needs to keep and
+    store the group's clock and to propose commands that are due."""
 
     core: RaftCore
     rsm: Rsm
@@ -47,11 +48,17 @@ class _Node(Protocol):
 
 class NodeTime:
     """This keeps the group's time for one node: it tells the time, stores it on disk, and proposes the command that the
-    state machine wants to have applied at a certain time (its alarm)."""
+    state machine wants to have applied at a certain time (its alarm).
+
+    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
+    """
 
     def __init__(self, node: _Node, save_step: DurableStep) -> None:
-        """Start the group's clock from the time that this peer has stored, and let the Raft core read and set that clock.
-        `save_step` names the crash points of a commit that stores the time."""
+        """Start this peer's copy of the group's clock, which the leader keeps for all peers, from the time that is stored
+        on disk. Let the Raft core of `node` read and set that clock.
+
+        `save_step` labels the database commits that store the time, so that crash tests can stop the peer at them.
+        """
         self._node, self._save_step = node, save_step
         state = node.core.state
         with node.log.engine.read() as txn:
@@ -84,21 +91,27 @@ class NodeTime:
         return self.group_clock.time_ms()
 
     def store(self, slack: Slack) -> None:
-        """Store the group's time in a commit of its own, unless the stored time is still accurate within `slack`. Nobody
-        waits for the commit."""
+        """Write the group's time (the clock that the leader keeps for all peers) to disk in a transaction of its own, so
+        that the peer can estimate it after a restart. This does not wait for the write.
+
+        `slack` says how old the stored time may be, and how far it may have drifted against the wall clock. Within those
+        limits nothing is written.
+        """
         if (stored := self.group_clock.to_store(slack)) is not None:
             job = partial(write_clock, stored=stored, boot=self._node.core.state.boot)
             self._node.log.submit(job, lambda _: None, self._save_step)
 
     def note_save(self, now: float) -> None:
-        """Postpone the next check of the stored time, because a save of the log has just ended, and saves store the time."""
+        """Record that a write to the Raft log has ended at `now`, on the node's monotonic clock. Such a write also stores
+        the group's time if necessary, so the next check whether the stored time is outdated is postponed."""
         self.next_check = now + TIME_CHECK_S
 
     def check_stored_time(self, now: float) -> None:
-        """Store the group's time if the stored one is outdated. The node calls this when its clock has reached `next_check`.
+        """Write the group's time (the clock that the leader keeps for all peers) to disk if the stored value is outdated.
+        The node calls this when `now`, the time of its monotonic clock, has reached `self.next_check`.
 
-        Each save of the log stores the time too. A separate commit would delay the saves, so there is one only when they
-        have paused.
+        Writes to the Raft log store the time too. A separate transaction would delay those writes, so there is one only
+        when they have paused.
         """
         node = self._node
         if node.log.busy_since is None:
@@ -116,21 +129,29 @@ class NodeTime:
     # --- the state machine's alarm -----------------------------------------------------------------------------------
 
     def refresh_alarm(self) -> None:
-        """Ask the state machine which command it wants applied next, and when. Call this after entries were applied. Only
-        a leader keeps an alarm."""
+        """Ask the state machine which command it wants applied next, and when, and keep the answer in `self.alarm`. Call
+        this after entries were applied. Only a leader keeps an alarm."""
         node = self._node
         self.alarm = node.rsm.machine.alarm(node.rsm.overlay) if isinstance(node.core.state.role, Leader) else None
 
     def alarm_due(self) -> float:
-        """Return when the node must wake up to propose the alarm's command, on the node's monotonic clock. Return
-        infinity if there is no alarm, if it has been proposed already, or if this peer does not lead."""
+        """Return when the node must wake up to propose the alarm's command, on the node's monotonic clock. Return infinity
+        if there is no alarm, if it has been proposed already, or if this peer does not lead.
+
+        An alarm is a command that the state machine wants to have applied at a certain time, for example to delete expired
+        keys.
+        """
         if self.alarm is None or self._alarm_proposed or not self._node.is_leader():
             return float("inf")
         return self.group_clock.clock_at(self.alarm.time_ms)
 
     def propose_if_due(self, alarm: Alarm) -> None:
         """Propose the alarm's command, if this peer leads and the alarm's time has come. If the command is then not
-        applied, it is proposed again after `ALARM_AGAIN_MS`."""
+        applied, it is proposed again after `ALARM_AGAIN_MS`.
+
+        An alarm is a command that the state machine wants to have applied at a certain time, for example to delete expired
+        keys.
+        """
         if self._alarm_proposed or not self._node.is_leader() or self.now_ms() < alarm.time_ms:
             return
 

@@ -98,8 +98,9 @@ new repeat makes the oldest request for its operation end with an unknown outcom
 
 
 def _repeat_key(operation: Operation) -> tuple[str, bytes]:
-    """Return a dictionary key that is equal for an operation and its repeats. The numbers in it are text, because a client
-    could otherwise choose many numbers with the same hash."""
+    """Return a dictionary key that is equal for an operation and a client's retries of it. The client's id and sequence
+    numbers go into the key as text. Python's hash of an integer is predictable, so a client could otherwise slow the
+    dictionary down with many keys of one hash."""
     return f"{operation.client} {operation.seq} {operation.acked_below} {operation.as_of}", operation.command
 
 
@@ -148,7 +149,7 @@ class Repeats:
 
 class Rsm:
     """This runs a peer's replicated state machine: it applies committed entries, tells waiting clients the results, and
-    writes the effects to the database state/. All calls come from the event loop's thread."""
+    writes the resulting changes to the state machine's database (state/). All calls come from the event loop's thread."""
 
     def __init__(self, machine: StateMachine, writer: Writer, *, sessions_max: int = SESSIONS_MAX) -> None:
         """Open the state of `machine` in the database of `writer`. `sessions_max` limits the number of client sessions; it
@@ -189,7 +190,8 @@ class Rsm:
 
     @property
     def view(self) -> ReadTxn:
-        """Return a read-only view of the current state, including the effects that are not yet written to disk."""
+        """Return a read-only view of the state machine's data, including the changes of applied entries that are not yet
+        written to disk."""
         return self._settled()
 
     def _settled(self) -> Overlay:
@@ -251,7 +253,8 @@ class Rsm:
         return [self._sessions.apply(operation, at) for operation in operations]
 
     def fail_waiters(self, first: int, why: str) -> None:
-        """Tell everybody who waits for an entry at or above `first` that the outcome is unknown."""
+        """Give the outcome `Unknown`, with the reason `why`, to every operation that this peer has proposed at the log
+        index `first` or later and that still waits for its result. Such an operation may or may not take effect."""
         for index in sorted(i for i in self.waiters if i >= first):
             for done in self.waiters.pop(index).done:
                 done(Unknown(why))
@@ -260,7 +263,8 @@ class Rsm:
 
     @property
     def pending(self) -> bool:
-        """Return whether applied entries wait to be written to state/ while no such write (flush) is under way."""
+        """Return whether the changes of applied entries wait in memory to be written to the state machine's database
+        (state/), while no such write (flush) is under way."""
         return self.applied != self.flushed and self.flushing is None
 
     def background_step(self) -> bool:
@@ -270,9 +274,9 @@ class Rsm:
         return self.background_due
 
     def flush(self, on_done: Callable[[], Any]) -> bool:
-        """Start to write the effects in memory to state/, in one transaction with the position of the last applied entry.
-        `on_done` is called when that is durable. Return False if there is nothing to write or a flush is already under way.
-        """
+        """Start to write the changes that applied entries have made in memory to the state machine's database (state/), in
+        one transaction with the position of the last applied entry. `on_done` is called when that is durable. Return False
+        if there is nothing to write or such a write is already under way."""
         if self.flushing is not None or (self.applied == self.flushed and not self.overlay.size_bytes):
             return False
         write = self._settled().freeze()
@@ -309,8 +313,8 @@ class Rsm:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def reopen(self) -> None:
-        """Read state/ again after a snapshot has replaced it. Effects in memory are dropped, and clients that wait for
-        entries within the snapshot are told that the outcome is unknown."""
+        """Read the state machine's database (state/) again after a snapshot has replaced it. Changes that were only in
+        memory are dropped, and clients that wait for entries within the snapshot are told that the outcome is unknown."""
         self._settled().close()
         if (hooks := hooks_of(self.machine)) is not None:
             hooks._state_replaced()
@@ -333,7 +337,8 @@ has not been empty for more seconds than the second."""
 
 
 class _Node(Protocol):
-    """This protocol lists the parts of a `Node` that `Backlog` and `Maintenance` use."""
+    """This protocol lists the parts of a `Node`, the object that runs one Raft peer, that are needed to apply committed
+    entries (`Backlog`) and to store their changes and compact the log (`Maintenance`)."""
 
     core: RaftCore
     rsm: Rsm
@@ -369,12 +374,14 @@ class Backlog:
         self._until = None
 
     def is_full(self) -> bool:
-        """Return whether the effects that are applied but not yet written to disk take more memory than the limit allows."""
+        """Return whether the changes that applied entries have made, and that are not yet written to disk, take more memory
+        than the node's limit `pending_bytes` allows."""
         return self._node.rsm.overlay.size_bytes > self._node.limits.pending_bytes
 
     @property
     def has_work(self) -> bool:
-        """Return whether an entry can be applied now: one is waiting, and it need not wait for a flush to free memory."""
+        """Return whether a committed entry can be applied now. One must be waiting. It cannot be applied while the changes
+        of earlier entries fill the memory allowed for them and are still being written to disk."""
         return bool(self.entries) and not (self._node.rsm.flushing is not None and self.is_full())
 
     def add(self, committed: Sequence[Entry]) -> None:
@@ -421,11 +428,12 @@ class _KeptRange(NamedTuple):
 
 
 class Maintenance:
-    """This does a node's slow work on the disk: it decides when applied effects are written to state/ (a flush), and then
-    compacts the log. The module's docstring has the rules.
+    """This does a node's slow work on the disk. It decides when the changes that applied entries have made in memory are
+    written to the state machine's database (state/), which is called a flush. Then it compacts the log, but never beyond
+    the last flushed entry.
 
-    `before_compaction(index, go)` is called before each compaction. `index` is the position of the flushed state, and
-    `go()` must be called to let the compaction start.
+    The attribute `before_compaction` is a hook, called as `before_compaction(index, go)` before each compaction. `index` is
+    that of the last flushed entry, and the hook must call `go()` to let the compaction start.
     """
 
     def __init__(self, node: _Node) -> None:
@@ -444,8 +452,9 @@ class Maintenance:
         compaction."""
 
     def _find_first_stored(self) -> int:
-        """Return the index of the first entry on the disk. Earlier runs of this peer may have kept compacted entries for
-        other peers. Their size is not known, so they will be deleted."""
+        """Return the index of the first log entry on the disk. That may be an entry that is already compacted, which an
+        earlier run of this peer kept for peers that were behind. The size of such entries is not known after a restart, so
+        they will be deleted."""
         with self._node.log.engine.read() as txn:
             try:
                 first_row = next(txn.scan("entries"), None)
@@ -454,12 +463,14 @@ class Maintenance:
         return int.from_bytes(first_row[0], "big") if first_row else self._node.core.state.log.base.index + 1
 
     def flushing_s(self) -> float:
-        """Return for how many seconds the present write of effects to state/ has been running, or 0 if there is none."""
+        """Return for how many seconds the present flush has been running, or 0 if there is none. A flush writes the changes
+        of applied entries from memory to the state machine's database."""
         return 0.0 if self._node.rsm.flushing is None else self._node.clock() - self._flush_began
 
     def work(self) -> None:
-        """Write the applied effects to state/ if enough of them, or enough time, has accumulated, and delete old entries
-        that no peer needs. The node calls this at the end of each turn of its loop."""
+        """Write the changes of applied entries from memory to the state machine's database (state/) if enough of them, or
+        enough time, has accumulated, and delete old log entries that no peer needs. The node calls this at the end of each
+        turn of its loop."""
         node, rsm, limits = self._node, self._node.rsm, self._node.limits
         if self._first <= node.core.state.log.base.index and not self.compacting:
             self._drop_needless()
@@ -477,8 +488,8 @@ class Maintenance:
             self.due = now + (BACKGROUND_S if rsm.background_due else limits.flush_idle_s)
 
     def _flush(self, on_done: Callable[[], Any] = lambda: None) -> bool:
-        """Start to write the applied effects to state/ (see `Rsm.flush`). When that is done, compact the log and call
-        `on_done`. Return whether the write has started."""
+        """Start to write the changes of applied entries from memory to the state machine's database (state/). When that is
+        done, compact the log and call `on_done`. Return whether the write has started."""
         state = self._node.core.state
         if state.installing is not None or state.needs_snapshot or self._node.failure is not None:
             return False
@@ -493,7 +504,8 @@ class Maintenance:
         return started
 
     async def all_flushed(self) -> None:
-        """Wait until everything that is applied now is durable in state/."""
+        """Wait until the changes of all entries that are applied now are durable in the state machine's database
+        (state/)."""
         rsm = self._node.rsm
         wanted = rsm.applied.index
         while rsm.flushed.index < wanted:
@@ -506,8 +518,8 @@ class Maintenance:
     # --- the log -------------------------------------------------------------------------------------------------
 
     def compact(self) -> None:
-        """Start a compaction if the log is longer than its limit. Only entries whose effects are durable in state/ are
-        removed."""
+        """Start a compaction if the log is longer than its limit. Only entries whose changes are durable in the state
+        machine's database (state/) are removed."""
         node, limits = self._node, self._node.limits
         log = node.core.state.log
         if self.compacting or log.bytes <= limits.log_bytes or node.core.state.installing is not None:
@@ -522,9 +534,12 @@ class Maintenance:
         self.before_compaction(node.rsm.flushed.index, partial(self._write, index))
 
     def compact_to(self, index: int) -> bool:
-        """Work towards a stored state that includes the entry `index` and a log without that entry, whatever the limits
-        say. Return whether the disk has got there; if not, this starts the next step, and the caller must call again. No
-        entries are kept for peers that are behind."""
+        """Take one step towards compacting the log up to and including the entry `index`, even if the log is below its size
+        limit. The steps are to store the state machine's data as of that entry, and then to delete the entries.
+
+        Return True if the entries are gone from the disk. Otherwise the caller must call again later. No entries are kept
+        for peers that are behind.
+        """
         node, state = self._node, self._node.core.state
         if self._first > index:
             return True
@@ -551,8 +566,8 @@ class Maintenance:
             self._write(base)
 
     def _write(self, index: int) -> None:
-        """Let the log begin after `index`, and delete the entries that no peer needs. Each transaction deletes a
-        bounded number."""
+        """Start the database transaction of a compaction: it lets the log begin after `index`, and deletes the earlier
+        entries that no other peer still needs. Each transaction deletes a bounded number."""
         node = self._node
         log = node.core.state.log
         base, membership = log.id_at(index), log.membership_at(index)
@@ -575,8 +590,12 @@ class Maintenance:
         node.log.submit(job, compacted, COMPACT)
 
     def _journal_of_compaction(self, index: int) -> list[JournalRecord]:
-        """Return the journal lines to write with a compaction. Waiting lines go first, to keep the order. If they may tell
-        of a term or a vote that is not durable yet, all lines wait for a save."""
+        """Return the lines to add to the peer's journal (its history of events) in the transaction that compacts the log up
+        to `index`: the lines that are not written yet, and then one about this compaction.
+
+        If the peer's term or vote is not durable yet, the unwritten lines might mention it too early. The result is then
+        empty, and all lines are written later, with the term and vote.
+        """
         if self._node.core.state.durability.hard_durable:
             return self._node.journal_with(f"{COMPACTED}{index}")
         self._node.note(f"{COMPACTED}{index}")

@@ -79,26 +79,34 @@ class HardStateLost(CorruptLog):
 
 
 class StateLost(StoreError):
-    """This error says that the database state/ cannot be used. Put an empty one in its place and start the peer again: the
-    log or another peer has everything that it held."""
+    """This error says that the database that holds a peer's state machine data (the folder state/) cannot be used. Put an
+    empty one in its place and start the peer again: the log or another peer has everything that it held."""
 
 
 class UnknownLevel(TooNew):
     """This error says that an entry or a snapshot has a feature level whose rules this program does not know, so a newer
-    program is needed (`shardkv.raftlog.levels`)."""
+    program is needed (`shardkv.raftlog.levels`).
+
+    A feature level is a version of the rules by which peers apply the log.
+    """
 
     def __init__(self, what: str, level: int) -> None:
         super().__init__(f"{what} has level {level}, but this program offers levels up to {LEVEL}: use a newer program")
 
 
 def check_level(entry: Entry) -> None:
-    """Raise `UnknownLevel` unless this program can apply the entry."""
+    """Raise `UnknownLevel` unless this program knows the entry's feature level, the version of the rules by which the entry
+    must be applied."""
     if not FIRST_LEVEL <= entry.level <= LEVEL:
         raise UnknownLevel(f"entry {entry.term}:{entry.index}", entry.level)
 
 
 def format_of(level: int) -> int:
-    """Return the format version that a database must have if it holds something of this feature level."""
+    """Return the format version that a database must have if it holds something of this feature level.
+
+    A feature level is a version of the rules by which peers apply the log. A program refuses to open a database whose
+    format version is higher than it knows.
+    """
     return PLAIN_VERSION + level - FIRST_LEVEL
 
 
@@ -107,13 +115,20 @@ assert format_of(LEVEL) == FORMAT_VERSION, "raise both together, or a peer refus
 
 def level_of(version: int) -> int:
     """Return the feature level that belongs to a database's format version; this is the inverse of `format_of`. Formats
-    from before there were levels have the first level."""
+    from before there were levels have the first level.
+
+    A feature level is a version of the rules by which peers apply the log.
+    """
     return FIRST_LEVEL + max(version - PLAIN_VERSION, 0)
 
 
 def mark_level(txn: WriteTxn, level: int) -> None:
     """Raise the database's format version, because this transaction stores something of this feature level. Older programs
-    that do not support the level then refuse to open the database."""
+    that do not support the level then refuse to open the database.
+
+    A feature level is a version of the rules by which peers apply the log. Nothing is written for a level below
+    `features.STORED_LEVELS`.
+    """
     if level >= features.STORED_LEVELS:
         raise_stamp(txn, format_of(level))
 
@@ -123,8 +138,8 @@ class JournalRecord:
     """This is one line of a peer's journal, the history of events that it keeps on disk: for example a start, a stop, a
     change of role or a vote.
 
-    `time_ms` is the wall time, `boot` counts the peer's starts, and `owner` is the incarnation of the peer that wrote the
-    line.
+    `name` says what happened, `term` in which Raft term, and `peer` which peer it concerns, if any. `time_ms` is the wall
+    time, `boot` counts the peer's starts, and `owner` is the incarnation (disk number) of the peer that wrote the line.
     """
 
     time_ms: int
@@ -149,7 +164,8 @@ def bootstrap_entry(membership: Membership) -> Entry:
 
 
 def fill_log(txn: WriteTxn, membership: Membership) -> None:
-    """Write the first records into the empty log/ of a new peer that may vote at once, in a group with this membership."""
+    """Write the first records of a new peer that may vote at once: term 1, and a first log entry that holds the group's
+    `membership`. `txn` is a transaction on the peer's empty log database (log/)."""
     write_hard(txn, HardState(term=1, vote=None, commit=1))
     write_base(txn, ZERO, EMPTY)
     txn.put("meta", b"boot", dumps(0))
@@ -157,15 +173,16 @@ def fill_log(txn: WriteTxn, membership: Membership) -> None:
 
 
 def fill_log_recovering(txn: WriteTxn, recover_to: LogId) -> None:
-    """Write the first records into the empty log/ of a peer that replaces one whose disk was lost. The peer does not vote
-    until it has the log up to `recover_to`."""
+    """Write the first records into the empty log database (log/) of a peer that replaces one whose disk was lost. The peer
+    does not vote until it has the log up to `recover_to`."""
     write_hard(txn, HardState(mode=Mode.RECOVERING, recover_to=recover_to))
     write_base(txn, ZERO, EMPTY)
     txn.put("meta", b"boot", dumps(0))
 
 
 def fill_state(txn: WriteTxn) -> None:
-    """Write the first records into the empty state/ of a new peer, which say that no entry has been applied yet."""
+    """Write the first records into the empty state machine database (state/) of a new peer, which say that no entry has
+    been applied yet."""
     write_applied(txn, ZERO, EMPTY, b"")
     txn.put("meta", b"slot", dumps(0))
 
@@ -204,7 +221,8 @@ def _unpack_applied(value: Any) -> tuple[LogId, Membership, bytes]:
 
 
 def write_hard(txn: WriteTxn, hard: HardState) -> None:
-    """Write the hard state (the peer's term, vote and related positions) to log/, in both of its copies."""
+    """Write the hard state (the peer's term, vote and related positions) to the database of the Raft log (log/). It is
+    stored twice, so that one damaged page cannot destroy it."""
     payload = dumps(pack_hard_state(hard))
     txn.put("meta", b"hard", payload)
     txn.put("journal", HARD_COPY, payload)
@@ -238,8 +256,8 @@ def went_back(hard: HardState) -> bool:
 
 
 def read_hard(txn: ReadTxn) -> HardState:
-    """Read the peer's hard state (term and vote) from log/. If its two copies differ, the newer one counts. Raises
-    `HardStateLost` if no copy is readable."""
+    """Read the peer's hard state (term and vote) from the database of the Raft log (log/), where it is stored twice. If the
+    two copies differ, the newer one counts. Raises `HardStateLost` if no copy is readable."""
     copies, errors = hard_copies(txn)
     if not copies:
         why = errors[0].why if errors else "missing"
@@ -269,42 +287,56 @@ def read_base(txn: ReadTxn) -> tuple[LogId, Membership]:
 
 
 def read_boot(txn: ReadTxn) -> int:
-    """Read from log/ how often the peer has started."""
+    """Read from the database of the Raft log (log/) how often the peer has started."""
     return _read(txn, b"boot", _unpack_number)
 
 
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
-    """Write to state/ the position of the last applied entry, with the membership and the state's hash at that position.
-    This must be in the same transaction as the effects of the entries."""
+    """Write to the state machine's database (state/) the position of the last applied entry, with the membership and the
+    state's hash at that position. This must be in the same transaction as the changes that the entries have made to the
+    data."""
     mark_level(txn, membership.level)
     txn.put("meta", b"applied", dumps([pack_log_id(applied), pack_membership(membership), state_hash]))
 
 
 def read_applied(txn: ReadTxn) -> tuple[LogId, Membership, bytes]:
-    """Read from state/ the position of the last applied entry, with the membership and the state's hash at that position."""
+    """Read from the state machine's database (state/) the position of the last applied entry, with the membership and the
+    state's hash at that position."""
     return _read(txn, b"applied", _unpack_applied)
 
 
 def write_time(txn: WriteTxn, time_ms: int) -> None:
-    """Write to state/ the group's time as of the last applied entry."""
+    """Write to the state machine's database (state/) the group's time as of the last applied entry.
+
+    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
+    """
     txn.put("meta", b"time", dumps(time_ms))
 
 
 def read_time(txn: ReadTxn) -> int:
-    """Read from state/ the group's time as of the last applied entry, in ms. Return 0 if none is stored."""
+    """Read from the state machine's database (state/) the group's time as of the last applied entry, in ms. Return 0 if
+    none is stored.
+
+    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
+    """
     return 0 if txn.get("meta", b"time") is None else _read(txn, b"time", _unpack_number)
 
 
 def write_clock(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
     """Store the group's time together with this peer's wall time, so that the peer can estimate the group's time after a
-    restart. Nothing is written if `stored` is None. `boot` is the number of the peer's present start, or 0 for a store
-    without a log."""
+    restart. `stored` is that pair of times; nothing is written if it is None. `boot` is the number of the peer's present
+    start, or 0 for a single server that has no Raft log.
+
+    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
+    """
     if stored is not None:
         txn.put("meta", b"clock", dumps_plain([*stored, boot]))
 
 
 def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
-    """Read the pair of group time and wall time that `write_clock` has stored for the start numbered `boot`.
+    """Read the two times that `write_clock` has stored together: the group's time (the clock that the leader keeps for all
+    peers) and this peer's wall time. `boot` is the number of the peer's start to which they must belong; starts are counted
+    from 1, and a server without a Raft log passes 0.
 
     Return None if the record is missing or damaged, or belongs to another start. In that last case version 0.1.0 has run
     since, which does not keep the record up to date.
@@ -317,16 +349,19 @@ def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
 
 
 def carry_clock(txn: WriteTxn, boot: int) -> None:
-    """Carry the stored time over into the peer's start numbered `boot`. The time is kept if the start just before has
-    stored it, and deleted otherwise."""
+    """When a peer starts, mark its stored clock record (see `write_clock`) as belonging to this start, whose number is
+    `boot`. The peer estimates from that record what time the leader's clock shows.
+
+    The record is kept only if it belongs to the start just before. Otherwise it is outdated, and is deleted.
+    """
     stored = read_clock(txn, boot - 1)
     txn.delete("meta", b"clock")
     write_clock(txn, stored, boot)
 
 
 def read_slot(txn: ReadTxn) -> int:
-    """Read which of the two sets of tables in state/ (slot 0 or 1) holds the live state. The other one is for receiving a
-    snapshot."""
+    """Read which of the two sets of tables in the state machine's database (state/) holds the data in use, and return its
+    number, 0 or 1. The other one is for receiving a snapshot."""
     slot = _read(txn, b"slot", _unpack_number)
     if slot not in (0, 1):
         raise CorruptRecord("meta", b"slot", f"neither 0 nor 1: {slot!r:.40}")
@@ -384,7 +419,8 @@ def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
 
 
 def journal_record(key: bytes, payload: bytes) -> JournalRecord:
-    """Decode a line of the journal. Raises `CorruptRecord`."""
+    """Decode one line of a peer's journal, its history of starts, stops and elections, from the `key` and the value
+    (`payload`) of a row in the table "journal". Raises `CorruptRecord` if the value is not such a line."""
     try:
         row = array(loads_stored(payload))
         time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)
@@ -410,7 +446,7 @@ def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = Tr
 
 def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> None:
     """Write what the Raft core has asked to save: its hard state (term and vote), and new entries, which replace any from
-    the same index on. Also write the waiting lines of the peer's `journal`."""
+    the same index on. Also write `journal`, the lines to add to the peer's history of events."""
     write_hard(txn, save.hard)
     if save.first is not None:
         txn.delete_range("entries", index_key(save.first), None)
@@ -423,8 +459,9 @@ JOURNAL_MAX = 4096
 
 
 def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
-    """Add lines to the journal, and delete the oldest ones if there are more than `JOURNAL_MAX`. Of many compactions in a
-    row, only the first and the last keep a line. Otherwise a busy peer would soon forget its starts and elections."""
+    """Add lines to the peer's journal (its history of events, such as starts and elections), and delete the oldest ones if
+    there are more than `JOURNAL_MAX`. Of many compactions in a row, only the first and the last keep a line. Otherwise a
+    busy peer would soon forget its starts and elections."""
     if not records:
         return
     number = _journal_end(txn)
@@ -445,7 +482,8 @@ def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
 
 
 def _is_compaction(txn: ReadTxn, number: int) -> bool:
-    """Whether the journal has a readable line with this number that records a compaction."""
+    """Return whether the line with this `number` in the peer's journal of events is readable and records a compaction of
+    the log."""
     key = index_key(number)
     try:
         payload = txn.get("journal", key) if number else None
@@ -455,8 +493,8 @@ def _is_compaction(txn: ReadTxn, number: int) -> bool:
 
 
 def _journal_end(txn: ReadTxn) -> int:
-    """Return the number of the journal's last line, or 0 if it has none. This works even if that line is damaged, because a
-    damaged line must not stop a save."""
+    """Return the number of the last line in the peer's journal of events, or 0 if it has none. This works even if that line
+    is damaged, because a damaged line must not stop the Raft log from being written."""
     try:
         last = txn.last("journal", index_key(1))
     except CorruptRecord as error:
@@ -473,7 +511,8 @@ def write_compaction(
     txn: WriteTxn, base: LogId, membership: Membership, first: int | None = None, journal: Sequence[JournalRecord] = ()
 ) -> bool:
     """Compact the log: let it begin after the position `base`, and delete the entries below the index `first` (by default
-    up to the base). Also write the lines of `journal`.
+    up to the base). `membership` is the group's membership at `base`. `journal` has lines to add to the peer's history of
+    events in the same transaction.
 
     One call deletes at most `COMPACTION_ROWS` entries, the oldest ones. Return True if none is left to delete.
     """
@@ -484,8 +523,9 @@ def write_compaction(
 
 
 def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
-    """Record in log/ that the snapshot of position `at` is about to be installed, so that a start after a crash can finish
-    the installation. This is step 0 of an installation."""
+    """Record in the database of the Raft log (log/) that the snapshot of position `at` is about to be installed, so that a
+    start after a crash can finish the installation. `membership` is the group's membership at `at`. This is the first write
+    of an installation; `write_flip` and `write_reset` follow."""
     mark_level(txn, membership.level)
     txn.put("meta", b"intent", dumps([pack_log_id(at), pack_membership(membership)]))
 
@@ -493,22 +533,34 @@ def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
 def write_flip(
     txn: WriteTxn, slot: int, at: LogId, membership: Membership, state_hash: bytes, time_ms: int = 0
 ) -> None:
-    """Make the set of tables `slot`, which holds a received snapshot of position `at`, the live state in state/. This is
-    step 1 of a snapshot's installation."""
+    """Switch the state machine's database (state/) over to a received snapshot, whose rows are already in the set of tables
+    numbered `slot`.
+
+    The state machine's database has two sets of tables, called slots: one holds the data in use, and the other can receive
+    a snapshot. `at` is the position of the snapshot's last entry. `membership`, `state_hash` and `time_ms` are the group's
+    members, the hash of the data and the leader's time at that position. In an installation, this comes after
+    `write_intent` and before `write_reset`.
+    """
     txn.put("meta", b"slot", dumps(slot))
     write_applied(txn, at, membership, state_hash)
     write_time(txn, time_ms)
 
 
 def write_dropped(txn: WriteTxn, slot: int) -> None:
-    """Give up the state in state/, by making the empty set of tables `slot` the live one. The next start asks for a
-    snapshot, or applies the whole log if it still begins at entry 1."""
+    """Give up the state machine's data, to make room for a snapshot, by switching its database (state/) over to the empty
+    set of tables numbered `slot`. The next start asks for a snapshot, or applies the whole log if the log still begins at
+    entry 1.
+
+    The state machine's database has two sets of tables, called slots: one holds the data in use, and the other can receive
+    a snapshot.
+    """
     txn.put("meta", b"slot", dumps(slot))
     write_applied(txn, ZERO, EMPTY, b"")
 
 
 def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
-    """Let the log begin after the position `at` of a snapshot that was just installed. This is step 2 of the installation.
+    """Let the log begin after the position `at` of a snapshot that was just installed. `membership` is the group's
+    membership at that position. This is the last write of an installation, after `write_intent` and `write_flip`.
 
     Later entries stay only if the log has the snapshot's position, with the same term. Return True if they stay.
     """
@@ -532,70 +584,81 @@ def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
 
 
 def state_tables(machine_tables: Sequence[str]) -> tuple[str, ...]:
-    """Return the names of the tables in state/: "meta", and two copies (*slots*) of each table of the state machine.
+    """Return the names of the tables in the state machine's database (state/): "meta", and two copies (*slots*) of each
+    table in `machine_tables`, the names that the state machine uses.
 
-    One slot has the live state. The other one is empty, or receives a snapshot. When the snapshot is complete, the
-    slots change places in one step (`write_flip`). The state machine does not see this: it uses its own table names
-    on a `SlotEngine`.
+    One slot has the live state. The other one is empty, or receives a snapshot. When the snapshot is complete, the slots
+    change places in one step (`write_flip`). The state machine does not see this: it uses its own table names on a
+    `SlotEngine`.
     """
     return ("meta", *(f"{t}@{slot}" for slot in (0, 1) for t in machine_tables))
 
 
 class SlotReadTxn:
-    """This read transaction shows one of the two sets of tables (slots) in state/ under the state machine's own table
-    names. `names` maps these to the real names."""
+    """This read transaction shows one of the two sets of tables (slots) in the state machine's database (state/) under the
+    state machine's own table names. `names` maps these to the real names.
+
+    One slot holds the data in use, and the other can receive a snapshot.
+    """
 
     def __init__(self, txn: ReadTxn, names: dict[str, str]) -> None:
         self._txn = txn
         self._names = names
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """Return the value of `key` in this slot's copy of the table, or None if there is none."""
+        """Return the value of `key` in `table`, or None if there is none. The database has two copies (slots) of each
+        table, and this transaction sees only one."""
         return self._txn.get(self._names[table], key)
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values of this slot's copy of the table, from `start` to before `stop`, in key order or in
-        reverse."""
+        """Yield the keys and values of `table`, from `start` to before `stop`, in key order or in reverse. The database has
+        two copies (slots) of each table, and this transaction sees only one."""
         return self._txn.scan(self._names[table], start, stop, reverse=reverse)
 
     def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
-        """Return the last key and value from `start` to before `stop` in this slot's copy of the table, or None if there is
-        none."""
+        """Return the last key and value of `table` from `start` to before `stop`, or None if there is none. The database
+        has two copies (slots) of each table, and this transaction sees only one."""
         return self._txn.last(self._names[table], start, stop)
 
 
 class SlotWriteTxn(SlotReadTxn):
-    """This write transaction changes one of the two sets of tables (slots) in state/, under the state machine's own table
-    names."""
+    """This write transaction changes one of the two sets of tables (slots) in the state machine's database (state/), under
+    the state machine's own table names.
+
+    One slot holds the data in use, and the other can receive a snapshot.
+    """
 
     def __init__(self, txn: WriteTxn, names: dict[str, str]) -> None:
         super().__init__(txn, names)
         self._write = txn
 
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
-        """Store a value under `key` in this slot's copy of the table. With `append`, the key must be greater than all
-        others."""
+        """Store the value `payload` under `key` in `table`. With `append`, the key must be greater than all others. The
+        database has two copies (slots) of each table, and this transaction changes only one."""
         self._write.put(self._names[table], key, payload, append=append)
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """Store many pairs of key and value in this slot's copy of the table, as `put` does for one."""
+        """Store many pairs of key and value in `table`. With `append`, each key must be greater than all that are already
+        there. The database has two copies (slots) of each table, and this transaction changes only one."""
         self._write._put_rows(self._names[table], rows, append=append)
 
     def delete(self, table: str, key: bytes) -> bool:
-        """Delete `key` from this slot's copy of the table, and return whether it was there."""
+        """Delete `key` from `table`, and return whether it was there. The database has two copies (slots) of each table,
+        and this transaction changes only one."""
         return self._write.delete(self._names[table], key)
 
     def delete_range(self, table: str, start: bytes, stop: bytes | None, *, limit: int | None = None) -> int:
-        """Delete the keys from `start` to before `stop` in this slot's copy of the table, at most `limit` of them. Return
-        how many were deleted."""
+        """Delete the keys of `table` from `start` to before `stop`, at most `limit` of them, and return how many were
+        deleted. The database has two copies (slots) of each table, and this transaction changes only one."""
         return self._write.delete_range(self._names[table], start, stop, limit=limit)
 
 
 class SlotEngine:
     """This presents one of the two sets of tables (slots) of the database `inner` as a database of its own. The state
-    machine uses it with its own table names, and need not know which slot is live."""
+    machine uses it with its own table names, and need not know which slot it has. One slot holds the data in use, and the
+    other can receive a snapshot."""
 
     def __init__(self, inner: Engine, tables: tuple[str, ...], slot: int) -> None:
         self.inner = inner
@@ -605,26 +668,31 @@ class SlotEngine:
 
     @contextmanager
     def read(self) -> Iterator[ReadTxn]:
-        """Open a read transaction on this slot's tables, for the duration of a `with` block."""
+        """Open a read transaction on the one set of tables (slot) of the database that this object shows, for the duration
+        of a `with` block."""
         with self.inner.read() as txn:
             yield SlotReadTxn(txn, self.names)
 
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
-        """Open a write transaction on this slot's tables. It is committed at the end of the `with` block."""
+        """Open a write transaction on the one set of tables (slot) of the database that this object shows. It is committed
+        at the end of the `with` block."""
         with self.inner.write() as txn:
             yield SlotWriteTxn(txn, self.names)
 
     def on(self, txn: WriteTxn) -> WriteTxn:
-        """Return a view of this slot's tables inside `txn`, an open write transaction of the whole database."""
+        """Wrap `txn`, an open write transaction of the whole database, so that table names refer to the one set of tables
+        (slot) that this object shows. Return the wrapper."""
         return SlotWriteTxn(txn, self.names)
 
     def info(self) -> EngineInfo:
-        """Return the sizes and the free space of the whole database, with both slots."""
+        """Return the sizes and the free space of the whole database, not only of the one set of tables (slot) that this
+        object shows."""
         return self.inner.info()
 
     def size_bytes(self, tables: Sequence[str]) -> int:
-        """Return how many bytes this slot's copies of these tables take on disk."""
+        """Return how many bytes these tables take on disk. The database has two copies (slots) of each table, and only the
+        one that this object shows is counted."""
         return self.inner.size_bytes([self.names[table] for table in tables])
 
     def fence(self) -> None:

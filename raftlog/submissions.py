@@ -20,8 +20,12 @@ def submitted_size(operation: Operation) -> int:
 def in_batches(
     submitted: Sequence[Submitted], limits: NodeLimits, weight: Callable[[bytes], int]
 ) -> Iterator[Sequence[Submitted]]:
-    """Divide the submitted operations, in order, into batches that each become one log entry within the `limits`.
-    `weight(command)` says as how many operations a command counts."""
+    """Divide operations that wait to be proposed, in order, into batches that each become one log entry. Each item of
+    `submitted` is an operation with the callback for its outcome.
+
+    `limits` bounds the bytes and the number of operations in a batch. `weight(command)` returns how many operations a
+    command counts as, because one command may do the work of many.
+    """
     first = size = count = 0
     for number, (operation, _) in enumerate(submitted):
         grown = size + len(operation.command) + 24

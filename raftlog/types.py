@@ -86,7 +86,8 @@ class Entry(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Return the size with which the entry counts against limits: its data plus a fixed overhead."""
+        """Return the size with which this entry counts against the byte limits of the log and of messages: the length of
+        its data plus a fixed overhead."""
         return len(self.data) + 32
 
 
@@ -113,10 +114,12 @@ this id."""
 
 
 class Addition(NamedTuple):
-    """This records the request that has added a member to the group.
+    """This records the request that has added the member `id` to a Raft group, at first as a learner (a member that does
+    not vote).
 
-    `address` is the address in that request. Peers do not connect to it, because the member may have moved since. `disk` is
-    the random id of the last disk that was admitted while the member was a learner, or 0.
+    `address` is the network address in that request. Peers do not connect to it, because the member may have moved since.
+    `disk` is the random id of the last disk (data directory) that the group has accepted for this member while it was a
+    learner, or 0 if there was none.
     """
 
     id: PeerId
@@ -126,13 +129,15 @@ class Addition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """A membership lists the members of a group, and gives the feature level of the entries that follow it in the log.
-    Voters elect leaders and commit entries; learners only receive the log.
+    """A membership lists the members of a group, and gives the feature level of the entries that follow it in the log. A
+    feature level is a version of the rules by which peers apply the log. Voters elect leaders and commit entries; learners
+    only receive the log.
 
-    The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer
-    if the entry is truncated.
+    The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer if the
+    entry is truncated.
 
-    Invariant: both tuples are sorted by id, no id is there twice, and there are at most `MAX_VOTERS` voters.
+    Invariant: the tuples `voters` and `learners` are sorted by id, no id is there twice, and there are at most `MAX_VOTERS`
+    voters.
     """
 
     voters: tuple[Member, ...]
@@ -173,9 +178,11 @@ class Membership:
         return peer < self.next_id and peer not in self.peers
 
     def is_near(self, incarnation: int) -> bool:
-        """Return whether this incarnation (disk number) can belong to a present or future member of this group. That is so
-        if it differs by less than `NEAR` from a member's incarnation, because each new one is chosen close to an existing
-        one."""
+        """Return whether a peer with this `incarnation` can be a present or future member of this group.
+
+        An incarnation is a number that identifies a peer's disk. The group chooses each new one close to an existing one.
+        So the result is true if `incarnation` differs by less than `NEAR` from the incarnation of some member.
+        """
         return any(abs(incarnation - m.incarnation) < NEAR for m in self.voters + self.learners)
 
     def addition_of(self, peer: PeerId) -> Addition | None:
@@ -184,7 +191,9 @@ class Membership:
 
     @property
     def awaited(self) -> dict[PeerId, str]:
-        """Return, for each learner whose addition is recorded, the address that was given when it was added."""
+        """Return the members that are still being added to the group: the id of each learner (a member that does not vote
+        yet), with the network address in the request that has added it. A learner whose request was not recorded is left
+        out."""
         return {addition.id: addition.address for addition in self.additions if not self.is_voter(addition.id)}
 
     def incarnation_of(self, peer: PeerId) -> int | None:
@@ -211,7 +220,7 @@ class Mode(IntEnum):
 @dataclass(frozen=True, slots=True)
 class HardState:
     """This is the part of a peer's Raft state that must be on disk before other peers are told about it, above all its term
-    and its vote (figure 2, "persistent state").
+    and its vote (Raft paper, figure 2, "persistent state").
 
     `commit` is stored with the rest because it costs nothing. It may be older than the real commit index.
     """
@@ -235,7 +244,8 @@ class HardState:
 class InitialState:
     """This is what a peer finds on its disk when it starts, and what its Raft core begins with.
 
-    `entries` follow `base` without a gap, and `base` <= `applied`.
+    `base` is the position of the last entry that compaction has removed, and `entries` follow it without a gap. `applied`
+    is the position of the last entry that the stored state includes; it is never before `base`.
     """
 
     hard: HardState
@@ -258,8 +268,9 @@ class InitialState:
 
 
 class Shortage(StrEnum):
-    """These are the reasons for refusing an operation (`NotTaken.why`) on which the reply to a client depends. Programs
-    compare the reasons with these strings, so the strings must not change."""
+    """These are the two reasons for refusing an operation that say what is lacking: room in the queue, or disk space. They
+    appear as the field `why` of the outcome `NotTaken`, and decide which error the client gets. Programs compare that field
+    with these strings, so the strings must not change."""
 
     BUSY = "busy"
     """The operation was refused because too many others are waiting."""

@@ -73,8 +73,9 @@ class FileCall(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """This describes one fault to inject. `kind` is "interrupt" or "disk-full". `number` selects the file call at which it
-    happens, counted from 0 among the calls that this kind of fault can affect."""
+    """This describes one fault to inject into the program under test, at one of its system calls on files. `kind` is
+    "interrupt" (SIGINT, as from Ctrl-C) or "disk-full". `number` selects the file call at which it happens, counted from 0
+    among the calls that this kind of fault can affect."""
 
     kind: str
     number: int
@@ -124,8 +125,10 @@ class Injector:
     # --- in the fork -----------------------------------------------------------------------------------------------------
 
     def connect(self) -> None:
-        """In the forked process, make every later file call wait for the test's decision, and let SIGINT act as in a normal
-        program. This is called before the test's `setup` function, so that its threads and child processes are included."""
+        """In the forked process, which runs the program under test, make every later system call on files wait until the
+        test's process lets it proceed or injects a fault, and let SIGINT act as in a normal program. This is called before
+        the user's `setup` function, so that the calls of threads and child processes which `setup` starts are intercepted
+        too."""
         socket.send_fds(self._theirs, [b"!"], [listener := install_filter()])
         os.close(listener)
         handler = signal.getsignal(signal.SIGINT)
@@ -135,10 +138,11 @@ class Injector:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
     def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
-        """In the forked process, call `function` with the fault enabled. `runner` is the program's asyncio runner, if it
-        has one.
+        """In the forked process, call `function`, the code under test, and allow this injector's fault (SIGINT or a full
+        disk) to happen during the call. `runner` is the program's asyncio runner, if it has one.
 
-        Return the text of the exception that the fault made it raise ("" if none), and a list of what could not be tested.
+        Return the text of the exception that the fault made it raise ("" if none), and descriptions, for the test's
+        summary, of what could not be tested about the program's exit.
         """
         pid, raised, gaps = os.getpid(), "", list[str]()
         try:
@@ -162,12 +166,14 @@ class Injector:
     # --- in the test -----------------------------------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """Return the file descriptor that becomes readable when `serve` has a call to answer."""
+        """Return the file descriptor that becomes readable when the program under test waits in an intercepted system call,
+        which `serve` must then answer."""
         return self._ours.fileno() if self._listener < 0 else self._listener
 
     def serve(self, pid: int, position: int) -> None:
-        """In the test's process, answer one intercepted file call: let it proceed, or inject the fault. `pid` is the leader
-        of the program's process group, and `position` is the present length of the recorded trace."""
+        """In the test's process, answer one intercepted system call of the program under test: let it proceed, or inject
+        the fault. `pid` is the leader of the program's process group, and `position` is the present length of the recorded
+        trace of the program's system calls, by which the call is found in that trace later."""
         if self._listener < 0:
             (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]
             self._stack.callback(os.close, self._listener)
@@ -197,8 +203,10 @@ class Injector:
         return FileCall(verb, os.path.relpath(path, self._folder), needs_space, size_bytes, request.thread, position)
 
     def _decide(self, request: Request, call: FileCall, pid: int) -> int | None:
-        """Record a file call, and inject the fault if it is due. Return the result that the program shall see (a byte count
-        or a negative errno), or None to let the kernel carry out the call."""
+        """Record an intercepted system call on a file, and inject the fault if this is the call chosen for it. `request` is
+        the blocked call, `call` describes it, and `pid` is the program's process group, which an interrupt is sent to.
+        Return the result that the program shall see (a byte count or a negative errno), or None to let the kernel carry out
+        the call."""
         self.calls.append(call)
         if not (fault := self.fault) or not calls_for(fault.kind, [call]):
             return None
@@ -279,7 +287,8 @@ def _interrupt(request: Request, pid: int) -> None:
 
 def _end_as_python_does(runner: asyncio.Runner | None) -> list[str]:
     """Do what Python does when a program exits: close the event loop, shut executors down and join non-daemon threads.
-    Return a list of what could not be tested in this way."""
+    `runner` is the asyncio runner of the program under test, if it has one. Return remarks for the test's summary on what
+    could not be tested: there is one if Python did not wait for a thread."""
     if runner:
         runner.close()
     internals: Any = threading

@@ -23,8 +23,12 @@ it."""
 
 
 def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
-    """Test the program of `trial` with each of these kinds of fault. Return a summary of what was tried if the user's check
-    always passes. Otherwise raise `AssertionError` with a report of the failures."""
+    """Run one crash test on real files: try each of the `kinds` of fault ("crash" for a power cut, "kill", "interrupt" or
+    "disk-full") at many points of the user's program.
+
+    `trial` holds the user's functions: the action to test, and the check that verifies the files after a fault. Return a
+    summary of what was tried if the check always passes. Otherwise raise `AssertionError` with a report of the failures.
+    """
     __tracebackhide__ = True
     action = trial.record_action(lists_calls=any(KINDS[kind][0] is FaultSweep for kind in kinds))
     sweeps = {kind: KINDS[kind][0](trial, kind) for kind in kinds}

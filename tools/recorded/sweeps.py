@@ -33,7 +33,11 @@ DIFFERS = "some calls, because the file calls differ from run to run"
 
 class FailedState(NamedTuple):
     """This describes one state of the files in which the user's check fails: the failure, the file calls that led to it,
-    and the files (`tree`). Among failures with the same cause, the report shows the one with the smallest `size`."""
+    and the files (`tree`). Among failures with the same cause, the report shows the one with the smallest `size`.
+
+    The check is the user's function that verifies the program's files after a fault. `size` is a sort key that puts simpler
+    failures first: those that lose less, and then the earlier ones.
+    """
 
     size: tuple[int, int]
     failure: Failure
@@ -43,7 +47,11 @@ class FailedState(NamedTuple):
 
 class Sweep(ABC):
     """A sweep tries one kind of fault at many points of the user's program, and collects the failures of the user's check.
-    Subclasses say how the faults are produced."""
+    Subclasses say how the faults are produced.
+
+    The check is the user's function that verifies the program's files after a fault. `trial` holds the user's functions and
+    runs them, and `kind` names the kind of fault, such as "kill".
+    """
 
     unit = "disk state"
 
@@ -59,12 +67,20 @@ class Sweep(ABC):
 
     @abstractmethod
     def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
-        """Try at most `runs` faults in the recorded `run`, and note the failures. If the run is a recovery, `earlier` has
-        the report's lines for the file calls before it."""
+        """Try at most `runs` faults at different points of `run`, one recorded execution of the program under test, and
+        note each fault after which the user's check of the files fails.
+
+        `run` may be an execution of the user's recovery function after a first fault. `earlier` then has the report's lines
+        for what happened before the recovery; otherwise it is empty.
+        """
 
     def run(self, action: Run) -> None:
-        """Try faults in the recorded run of the user's action. If all pass and the test has a recovery function, also try
-        faults in a sample of the recoveries."""
+        """Try this sweep's kind of fault at many points of `action`, the recorded execution of the user's function under
+        test, and note the failures of the user's check of the files.
+
+        If nothing fails and the user has given a recovery function, run that function on a sample of the resulting states
+        of the files, and try a second fault during each recovery.
+        """
         __tracebackhide__ = True
         trial = self.trial
         self._gaps |= action.gaps
@@ -92,7 +108,8 @@ class Sweep(ABC):
         self._smallest[cause] = min(self._smallest.get(cause, failed), failed, key=lambda candidate: candidate.size)
 
     def causes(self) -> list[FailedState]:
-        """Return the simplest failure for each distinct cause, with the simplest of all first."""
+        """Return the failures of the user's check that this sweep has found, one for each distinct cause. Each is the
+        simplest failure with its cause, and the simplest of all comes first."""
         return sorted(self._smallest.values(), key=lambda failed: failed.size)
 
     @property
@@ -101,8 +118,9 @@ class Sweep(ABC):
         return not self._is_sample and not self._gaps
 
     def summary(self, remarks: list[str]) -> str:
-        """Return one line that says how many states were tried, how many failed, and what was left out. It includes the
-        `remarks`."""
+        """Return one line for the user that says how many faults (states of the files, or runs of the program) were tried,
+        after how many the user's check failed, and what was left out. `remarks` are further phrases to include in the
+        line."""
         extent = "all " if self.is_whole else "a sample of " if self._is_sample else ""
         tried = f"{extent}{self._count} {self.unit}{'' if self._count == 1 else 's'}"
         if self._has_threads:
@@ -126,10 +144,12 @@ class PowerCutSweep(Sweep):
         return State(replay.tree(loss), replay.owed, run.values), replay.explain(loss)[1]
 
     def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
-        """Check at most `runs` of the disk states that a power cut can leave during `run`.
+        """Run the user's check on at most `runs` of the states in which a power cut can leave the files during `run`, one
+        recorded execution of the program under test. If that is a recovery after a first fault, `earlier` has the report's
+        lines for what happened before it.
 
         The search goes in rounds. In each round, every point at which the power can be cut gets a share of the remaining
-        runs for its next states. The point after the last file call gets a larger share.
+        checks for its next states. The point after the program's last system call on files gets a larger share.
         """
         __tracebackhide__ = True
         waiting, most, end = dict.fromkeys(points(run.watcher), 0), 2, len(run.watcher.steps)
@@ -165,8 +185,9 @@ class PowerCutSweep(Sweep):
 
 
 class KillSweep(PowerCutSweep):
-    """This sweep tests kills. It searches as `PowerCutSweep` does, but only among states in which every finished file call
-    has kept its effect."""
+    """This sweep tests what happens if the program's process is killed. From one recording of the program, it builds the
+    states in which a kill can leave the files. Unlike after a power cut, every finished system call has kept its effect,
+    even without an fsync."""
 
     replay = KillReplay
 
@@ -215,8 +236,9 @@ class FaultSweep(Sweep):
             raise refusal(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
 
     def _faults(self, run: Run, calls: list[FileCall]) -> list[Fault]:
-        """Return every fault that can be injected into these `calls`, in the order in which to try them. The order
-        alternates between source lines and between ways to fail, so that a short sample has some of each."""
+        """Return every fault that can be injected into `calls`, the system calls on files that the program under test made
+        in the recorded execution `run`, in the order in which to try them. The order alternates between the source lines
+        that made the calls and between ways to fail, so that a short sample has some of each."""
         ways = [(False, "")] if self.kind == "interrupt" else [(False, "once"), (False, "from then on")]
         short = [(True, "from then on"), (True, ""), (True, "once")] if self.kind == "disk-full" else []
         order = random.Random(0).sample(range(len(calls)), len(calls))
@@ -237,11 +259,16 @@ class FaultSweep(Sweep):
         return struck, state, struck.hang or self.trial.check_state(state)
 
     def _with_lines(self, run: Run, fault: Fault, failed: FailedState, earlier: list[str], line: str) -> FailedState:
-        """Return the failure with source lines in its list of file calls. For the first interrupt that fails with a new
-        cause, this repeats the run; any other failure is returned unchanged.
+        """Return the failure `failed` with the program's source lines added to its report, where they are missing and worth
+        another run.
 
         The hook that finds source lines is off during a search of interrupts, because it would raise KeyboardInterrupt at
-        places where Python itself never does.
+        places where Python itself never does. So for the first interrupt that fails with a new cause, this repeats the
+        recorded execution `run` with the same `fault` and the hook on. Any other failure is returned unchanged, as is one
+        that does not recur.
+
+        `earlier` has the report's lines for what happened before `run`. `line` is the source line to name for the fault if
+        the repetition finds none.
         """
         __tracebackhide__ = True
         if self.kind != "interrupt" or failed.failure.cause in (HANGS, *self.failures):
@@ -261,8 +288,12 @@ def _line(run: Run, call: FileCall) -> str:
 
 
 def _explain(run: Run, line: str) -> list[str]:
-    """Return the report's lines for a run with an injected fault: its file calls, with the fault marked among them. `line`
-    is the fault's source line in the first recording, and is shown if this run does not know it."""
+    """Return the lines of a failure report that list the system calls on files in `run`, an execution of the program under
+    test with an injected fault. The fault is marked among the calls, with the source line at which it happened.
+
+    `run` may have been recorded without source lines. `line` is then shown instead: the source line of the same call in the
+    earlier execution without a fault, or "" if that is not known either.
+    """
     assert run.injector and run.injector.fault and run.injector.struck
     call, steps, positions = run.injector.struck, run.watcher.steps, run.watcher.positions
     cut = next((at for at, step in enumerate(steps) if positions.get(step.call, 0) >= call.position), len(steps))
@@ -275,8 +306,9 @@ def _explain(run: Run, line: str) -> list[str]:
 
 
 def _key(tree: Tree, owed: Owed) -> bytes:
-    """Return a hash of the files (`tree`) and of what the program had acknowledged (`owed`). States that the user's check
-    cannot tell apart have the same hash, so that only one of them is checked."""
+    """Return a hash that identifies one state after a fault. It covers the files (`tree`) and how far the program under
+    test had reported success (`owed`: whether it had returned, and how many values it had acknowledged). States that the
+    user's check cannot tell apart have the same hash, so that only one of them is checked."""
     digest, first = blake2b(repr(owed).encode(), digest_size=16), dict[int, str]()
     for name, (content, inode, mode, _) in tree.items():
         data = content if isinstance(content, bytes) else b""

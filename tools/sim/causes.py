@@ -12,7 +12,9 @@ from shardkv.raftlog.state import CoreState, Leader
 
 
 class CauseWitness:
-    """Watches one core from its start on."""
+    """This checks, in a simulation, that one peer records the true cause of each election that it starts, such as a timeout
+    or a handover. It keeps its own record of what has reached the peer, so it must see every input from the peer's start
+    on. `state` is the state of the peer's Raft core."""
 
     def __init__(self, state: CoreState) -> None:
         self._state = state
@@ -22,12 +24,16 @@ class CauseWitness:
         self._without_lease: tuple[int, int] | None = None  # only such a leader can be counted as dead
 
     def unreachable(self, peer: int) -> None:
-        """The transport has failed to dial this peer again."""
+        """Record that the watched peer has lost its connection to `peer` and has failed to connect again. If `peer` is its
+        leader, the true cause of its next election may be a dead leader."""
         self._unreachable |= self._leader == (self._state.term, peer) == self._without_lease
 
     def check(self, old_events: int, envelope: Envelope | None = None) -> None:
-        """Call this after the core has taken an input, with the number of events that waited before it, and with the message
-        if the input was one. Raises `InvariantBroken`."""
+        """Raise `InvariantBroken` if the watched peer has just started an election and recorded a wrong cause for it.
+
+        Call this after each input to the peer's Raft core. `old_events` is how many events the core's list `state.events`
+        held before the input; only later ones are checked. `envelope` is the input if that was a message.
+        """
         state, handing_over = self._state, None
         if isinstance(state.role, Leader):
             self._leader, self._unreachable = (state.term, state.me), False
@@ -52,7 +58,11 @@ class CauseWitness:
                     )
 
     def _true_cause(self, term: int, handed_over: bool) -> tuple[str, int | None]:
-        """Return the line that a candidate must write when it leaves this term."""
+        """Return the cause that the watched peer must record when it leaves `term` to start an election, and the id of that
+        term's leader (None if it knew none). `handed_over` says that the leader has told it to take over.
+
+        If nothing justifies the election, the returned text says so, and matches no valid cause.
+        """
         if self._leader is None:
             return Cause.START.value, None
         leader = self._leader[1] if self._leader[0] == term else None

@@ -29,6 +29,8 @@ async def _failed_replacement(stage: Stage) -> None:
 
     A leader that is cut off appends the replacement, so no other peer gets that entry. The peer returns with its old disk
     and becomes the leader. Other peers then crash, so that it needs the former leader for a majority.
+
+    `stage` provides the simulated Raft group and a client of it.
     """
     group = stage.group
     old_leader, (returning, *others) = await stage.roles()
@@ -56,6 +58,8 @@ async def _crash_while_healing(stage: Stage) -> None:
 
     The intact voters elect a leader, and some crash before they store its first entry. The recovered peer must then
     complete the majority that answers a get.
+
+    `stage` provides the simulated Raft group and a client of it.
     """
     group = stage.group
     _, (damaged, *others) = await stage.roles()
@@ -90,12 +94,20 @@ SHARE = 0.5
 
 
 def comebacks_of(shape: Shape) -> list[str]:
-    """Return the names of the drills that the simulation with this shape plays; its seed decides. The drill with a replaced
-    disk needs a simulation with TCP, because only real peers check which disk a message comes from."""
+    """Choose the scripted fault scenarios with which one random simulation ends, and return their names (keys of `DRILLS`).
+    In each scenario a crashed peer comes back at an awkward moment.
+
+    `shape` holds the simulation's settings, and its seed decides the choice. The scenario with a replaced disk is chosen
+    only if the simulation uses TCP, because only then do peers check which disk a message comes from.
+    """
     possible = [what for what, drill in DRILLS.items() if shape.tcp or drill is not _failed_replacement]
     return [what for what in possible if sub_rng(shape.seed, "trait", what).random() < SHARE]
 
 
 async def play_comeback(world: SimWorld, what: str) -> None:
-    """Play the drill named `what` on a new group in this simulated world. The world's network must be reliable."""
+    """Run one scripted fault scenario, in which a crashed peer comes back at an awkward moment, on a new Raft group in the
+    simulation `world`. `what` is the scenario's name, a key of `DRILLS`.
+
+    The simulated network must be reliable. Raises `ProgressBroken` if a running majority does not serve.
+    """
     await play_on_a_stage(world, FIRST_GID + list(DRILLS).index(what), what, DRILLS[what], LATE_FLUSH)

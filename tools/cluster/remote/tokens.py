@@ -17,8 +17,13 @@ from shardkv.tools.common.failure import warn
 
 
 async def wait_for_tokens(rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
-    """Wait until those of these peers that answer have fetched the controllers' present list of tokens, unless it is empty.
-    Peers only ask every `ASK_S` seconds, and refuse a token until they know it. Warns instead of waiting for long."""
+    """Wait until the peers called `names` know the cluster's access tokens, so that they do not refuse a client that has
+    one. `manifest` describes the cluster and gives the peers' addresses, and `rpc` makes the calls.
+
+    The controllers keep the list of tokens, and each peer fetches it only every `ASK_S` seconds. This returns at once if
+    the list is empty, and does not wait for a peer that does not answer. After five such intervals it prints a warning and
+    returns.
+    """
     from shardkv.peer.admin import STATUS_S  # it loads much of a peer
 
     began, waiting = trio.current_time(), {name: at for name, at in manifest.addresses().items() if name in names}

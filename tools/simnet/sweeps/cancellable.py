@@ -15,7 +15,11 @@ from shardkv.tools.simnet.sweeps.play import Play
 
 class Cancellable:
     """This context manager marks a block that a sweep may cancel, to test how the code in it copes with cancellation. As
-    with `trio.move_on_after`, the test then goes on after the block."""
+    with `trio.move_on_after`, the test then goes on after the block.
+
+    A sweep runs one test many times, with a fault at another moment each time. `play` is the present one of those runs. If
+    it is None, or the sweep does not try cancellations, the block runs undisturbed.
+    """
 
     def __init__(self, play: Play | None) -> None:
         self.cancelled = False
@@ -40,8 +44,12 @@ class Cancellable:
         return self
 
     def _offer(self, where: str = "") -> None:
-        """Give the sweep a chance to cancel the block now, and cancel it if the sweep chooses this moment. This is called
-        after each step of the host, when a real deadline could pass. `where` describes the moment for the report."""
+        """Offer the present moment for cancelling the marked block, and cancel the block if this run of the test is the one
+        that tries this moment.
+
+        This is called whenever a task on the block's simulated host has run up to its next wait, because a real deadline
+        could pass then. `where` describes the moment for the report; by default it says what the block is waiting for.
+        """
         assert self._play is not None
         if self._play.struck:
             return
