@@ -32,8 +32,13 @@ _FLAGS = struct.Struct("I")
 
 
 def prepare_lock_file(path: Path) -> None:
-    """On Btrfs, turn off copy-on-write for the lock file in this directory, and allocate it. Call this before LMDB opens the
-    database. A file that is in use stays as it is. Raises `OSError` only if the disk is too full to open the database."""
+    """Make sure that writes to LMDB's lock file (lock.mdb) in the database directory `path` need no new disk space, because
+    on a full disk such a write would kill the process. On Btrfs, this turns off copy-on-write for the file and allocates
+    it. On other file systems it does nothing.
+
+    Call this before LMDB opens the database. A file that is in use stays as it is. Raises `OSError` only if the disk is too
+    full to open the database.
+    """
     try:
         if _is_on_btrfs(path) and not _is_mapped(path):
             with os.fdopen(os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644), "r+b") as file:
@@ -55,7 +60,8 @@ def _prepare(path: Path, handle: int) -> None:
 
 
 def shrink_lock_file(path: Path, size_bytes: int) -> None:
-    """Cut the lock file in this directory down to this size. Raises `OSError`, also if another process has it open."""
+    """Cut LMDB's lock file (lock.mdb) in the database directory `path` down to `size_bytes`. Nothing happens if it is not
+    larger, or if this process has it open. Raises `OSError` if that fails, also if another process has the file open."""
     if (path / LOCK_FILE).stat().st_size > size_bytes and not _is_mapped(path):
         with (path / LOCK_FILE).open("r+b") as file, _filled_anew(path, file.fileno()):
             file.truncate(size_bytes)
@@ -63,10 +69,13 @@ def shrink_lock_file(path: Path, size_bytes: int) -> None:
 
 @contextmanager
 def _filled_anew(path: Path, handle: int) -> Iterator[None]:
-    """Keep other users of the lock file out during the block, and then let LMDB fill it. Raises `OSError` if it is in use.
+    """Let a `with` block resize LMDB's lock file (lock.mdb) safely: keep other processes out of the file, and after the
+    block let LMDB initialize its contents again. `path` is the database directory, and `handle` is an open descriptor of
+    the file. Raises `OSError` if the file is in use.
 
-    This is the lock that LMDB itself holds while it fills the file. A process that arrives meanwhile waits for the lock, and
-    then trusts what the file holds."""
+    This takes the same file lock that LMDB holds while it initializes the file. A process that arrives meanwhile waits for
+    that lock, and then trusts what the file holds.
+    """
     fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)
     yield
     with suppress(lmdb.Error):  # the data file is missing or damaged, which the caller finds out
@@ -74,7 +83,8 @@ def _filled_anew(path: Path, handle: int) -> Iterator[None]:
 
 
 def _is_mapped(path: Path) -> bool:
-    """Whether this process has the lock file open. Closing another descriptor of the file would then end LMDB's locks."""
+    """Return whether this process has LMDB's lock file (lock.mdb) in the database directory `path` mapped into memory, as
+    it has while the database is open. Closing any other descriptor of the file would then release LMDB's file locks."""
     return os.fsencode((path / LOCK_FILE).resolve()) + b"\n" in Path("/proc/self/maps").read_bytes()
 
 

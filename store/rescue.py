@@ -23,15 +23,16 @@ from shardkv.store.space import COPY_SPARE_BYTES, disk_free
 
 
 class OpenPlaces:
-    """Remembers which directory and files a database has open. Create it right after opening the database."""
+    """This remembers the identity (device and inode) of the database directory `path` and of its files, so that their
+    deletion or replacement can be noticed later. Create it right after opening the database."""
 
     def __init__(self, path: Path) -> None:
         self._places = places_of(path)
         self._opened = self._look()
 
     def are_gone(self) -> bool:
-        """Whether the directory or one of the files was deleted, moved or replaced since. Another error is no proof of
-        that."""
+        """Return whether the database's directory or one of its files was deleted, moved or replaced since this object was
+        created. If they cannot be examined for another reason, such as a missing permission, the result is False."""
         try:
             return self._opened is None or self._look() != self._opened
         except OSError:
@@ -45,11 +46,12 @@ class OpenPlaces:
 
 
 def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path) -> None:
-    """Copy open databases, to which nobody writes any more, into the new folder `target`. Each keeps the name of its
-    directory.
+    """Copy the open databases `engines`, to which nobody writes any more, into the new folder `target`. Each keeps the name
+    of its directory.
 
-    The folder is called `unfinished` until it is complete and durable. Raises `OSError` or `StoreError`, and then leaves
-    nothing of an incomplete copy. It does not begin a copy that would fill the disk."""
+    The copy is written at the path `unfinished`, and renamed to `target` when it is complete and durable. Raises `OSError`
+    or `StoreError`, and then leaves nothing of an incomplete copy. It does not begin a copy that would fill the disk.
+    """
     needed = COPY_SPARE_BYTES + sum(map(_copy_bytes, engines))
     shutil.rmtree(unfinished, ignore_errors=True)
     if disk_free(target.parent) < needed:
@@ -76,7 +78,8 @@ def _copy_bytes(engine: LmdbEngine) -> int:
 
 
 def _copy(engine: LmdbEngine, folder: Path) -> None:
-    """Write the database, without its free pages, into a new folder. It is durable on return."""
+    """Copy the open database `engine`, without its free pages, into `folder`, which this creates. The copy is durable on
+    return."""
     make_directory(folder)
     with inheriting_owner(folder / DATA_FILE), (folder / DATA_FILE).open("xb") as file:
         try:

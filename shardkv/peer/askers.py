@@ -49,8 +49,13 @@ REMEMBERED = 64
 
 
 class Askers:
-    """Records the requests that one peer receives. `authors` is as of `GroupServer`, and `grants` returns the tokens that
-    `shardkv token add` has made."""
+    """This notes who has asked a leader to change the cluster, for example to move a shard or to add a peer. The notes go
+    to the journal of `node`, the history of events that the peer keeps on disk.
+
+    A caller is known by the id of its access token. `authors` maps the ids of the built-in tokens to their holder, the
+    operator or a peer; it is None if the cluster uses no tokens. `grants` returns the tokens that `shardkv token add` has
+    made, with their names.
+    """
 
     def __init__(
         self, node: Node, authors: Mapping[bytes, bytes] | None, grants: Callable[[], Iterable[Grant]]
@@ -61,7 +66,9 @@ class Askers:
         self._recent: deque[tuple[int, str, Any]] = deque(maxlen=REMEMBERED)
 
     def record(self, call: Call) -> None:
-        """Add a line to the journal if this peer leads and the call asks for a change. Ignore any other call."""
+        """Note who has sent the request `call`, if this peer leads and the request asks to change the cluster (its method
+        is in `CHANGES`). The note is a line in the peer's journal, its history of events on disk. Any other request, and a
+        repeat of a recent one, is ignored."""
         request = call.request
         if call.method not in CHANGES or not self._node.is_leader() or call.args == [None]:  # a hand-over to nobody
             return

@@ -19,7 +19,12 @@ from shardkv.store.rescue import OpenPlaces, copy_databases
 
 
 class OpenDatabases:
-    """The databases of a peer on a real disk. Create it after they are opened, since opening may replace their files."""
+    """This notices whether the files of a running peer's databases were deleted or replaced, and can copy the databases
+    from the files that are still open.
+
+    `directory` is the peer's directory, and `engines` are its databases; any that is not an LMDB database is ignored.
+    Create this object after they are opened, since opening may replace their files.
+    """
 
     def __init__(self, directory: Path, engines: Sequence[PeerEngine]) -> None:
         self.directory = directory
@@ -27,12 +32,17 @@ class OpenDatabases:
         self._places = {engine.path.name: OpenPlaces(engine.path) for engine in self._engines}
 
     def gone(self) -> list[str]:
-        """The names of the databases, "log" or "state", of which a file was deleted, moved or replaced."""
+        """Return the names of the peer's databases of which a file was deleted, moved or replaced since they were opened.
+        The names are "log" for the Raft log and "state" for the state machine's data."""
         return [name for name, places in self._places.items() if places.are_gone()]
 
     async def copy(self) -> Path:
-        """Copy all databases into a new folder in the peer's directory, and return that folder. Their writers must be closed.
-        Raises `OSError` or `StoreError`, and may then be called again."""
+        """Copy all of the peer's open databases into a new folder in the peer's directory, and return that folder. This
+        also works if their files were deleted.
+
+        Nothing may write to the databases any more. Raises `OSError` or `StoreError` if the copy fails, and may then be
+        called again.
+        """
         target = self.directory / f"{RESCUED_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         unfinished = self.directory / f"{UNFINISHED_RESCUE_PREFIX}{os.getpid()}"
         await trio.to_thread.run_sync(copy_databases, self._engines, unfinished, target, abandon_on_cancel=True)

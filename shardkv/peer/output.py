@@ -32,9 +32,13 @@ EXIT_S = 1.0
 
 
 class QueuedStream:
-    """A replacement for `sys.stdout` or `sys.stderr` whose `write` and `flush` neither block nor raise.
+    """This wraps `stream`, which is `sys.stdout` or `sys.stderr`, so that a blocked or failing output cannot stop the
+    program. `write` and `flush` put lines into a bounded queue, from which a background thread writes them. They wait only
+    briefly for that thread, and raise no error of the stream.
 
-    `dropped_line` gets a sentence about dropped lines, and returns the line that is written in their place."""
+    If the queue overflows, the oldest lines are dropped. `dropped_line` is then called with a sentence that says how many,
+    and returns the line that is written in their place.
+    """
 
     def __init__(self, stream: TextIO, dropped_line: Callable[[str], str]) -> None:
         self.stream = stream
@@ -50,7 +54,8 @@ class QueuedStream:
         return getattr(self.stream, name)
 
     def write(self, text: str) -> int:
-        """Write or queue the whole lines of `text`. The rest waits for its line break, or for `flush`."""
+        """Pass the complete lines of `text` to the background thread that writes them, and return the length of `text`.
+        Text after the last line break is kept until its line is complete, or until `flush` is called."""
         with self._changed:
             *lines, self._unfinished_line = (self._unfinished_line + text).split("\n")
             self._queue([f"{line}\n" for line in lines])
@@ -59,18 +64,20 @@ class QueuedStream:
         return len(text)
 
     def flush(self) -> None:
-        """Write or queue the text after the last line break."""
+        """Pass the unfinished line that earlier calls of `write` have left, if any, to the background thread that writes
+        the output. If the output is blocked, this returns before the text is written."""
         with self._changed:
             rest, self._unfinished_line = self._unfinished_line, ""
             self._queue([rest] if rest else [])
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until all queued lines are written. Returns False after the timeout."""
+        """Wait until all queued lines are written. Return True if they are, and False if `timeout_s` seconds pass first."""
         with self._changed:
             return self._changed.wait_for(self._is_idle, timeout_s)
 
     def end(self) -> None:
-        """Let the thread end when it has written the queued lines."""
+        """Tell the background thread that writes this stream's output to end when it has written all queued lines. This
+        does not wait for it, and does not close the underlying stream."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -92,7 +99,8 @@ class QueuedStream:
             self.wait(WRITE_S)
 
     def _is_ready(self, timeout_ms: int | None) -> bool:
-        """Wait until the stream accepts output, or would refuse it with an error. Returns False after the timeout."""
+        """Wait until a write to the underlying stream would not block, because it would succeed or fail at once. Return
+        False if `timeout_ms` passes first, and otherwise True. A timeout of None waits without limit."""
         poll = select.poll()
         try:
             poll.register(self.stream, select.POLLOUT)
@@ -121,8 +129,8 @@ class QueuedStream:
 
 
 def wait_for_output() -> bool:
-    """Give the queued output of this process `EXIT_S` to be written. Call it before `os._exit`. Returns whether all is
-    written."""
+    """Wait for at most `EXIT_S` seconds until the lines that are queued for `sys.stdout` and `sys.stderr` (see
+    `QueuedStream`) are written, and return whether all are. Call this before `os._exit`, which would lose them."""
     streams = [stream for stream in (sys.stdout, sys.stderr) if isinstance(stream, QueuedStream)]
     until = time.monotonic() + EXIT_S
     for stream in streams:
@@ -134,11 +142,15 @@ def wait_for_output() -> bool:
 def run_with_queued_output(
     main: Callable[[], int], out_line: Callable[[str], str], error_line: Callable[[str], str]
 ) -> int:
-    """Call `main` with a `QueuedStream` in place of `sys.stdout` and of `sys.stderr`, and return its exit code.
-    `out_line` and `error_line` are the `dropped_line` of the two.
+    """Call `main` so that a blocked standard output or standard error cannot block it, and return the exit code that it
+    returns. During the call, `sys.stdout` and `sys.stderr` are `QueuedStream`s, which queue lines for a background thread.
 
-    If `main` raises, the queues stay in place for the traceback. If output still waits `EXIT_S` after the end, the process is
-    ended with `os._exit`, because Python's own exit would wait for ever."""
+    A full queue drops lines. `out_line` (for standard output) and `error_line` (for standard error) each turn a sentence
+    about such a loss into the line that is written in place of the dropped ones.
+
+    If `main` raises, the queues stay in place for the traceback. If output is still queued `EXIT_S` seconds after `main`
+    has ended, the process is ended with `os._exit`, because Python's own exit would wait for ever.
+    """
     pairs = ((sys.stdout, out_line), (sys.stderr, error_line))
     out, errors = (stream and QueuedStream(stream, line) for stream, line in pairs)  # a closed descriptor gives None
     _replace_streams(out, errors)
@@ -159,7 +171,8 @@ def _exit_if_blocked(code: int) -> None:
 
 
 def _replace_streams(out: Any, errors: Any) -> None:
-    """Set `sys.stdout` and `sys.stderr`, also in the log handlers that a program with its own state machine has created."""
+    """Set `sys.stdout` to `out` and `sys.stderr` to `errors`. Also redirect the handlers of the `logging` module that write
+    to the old streams, because a user's program that runs a peer may have created some."""
     if (logging := sys.modules.get("logging")) is not None:
         for logger in (logging.root, *logging.root.manager.loggerDict.values()):
             for handler in getattr(logger, "handlers", ()):

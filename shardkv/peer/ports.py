@@ -13,7 +13,12 @@ from shardkv.raftlog.net.address import Address, CannotListen, address_text
 
 
 async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitable[None]], address: Address) -> Address:
-    """Start `serve` at the address of this setting. Raises `CannotListen`."""
+    """Start a server on `address` as a task in the nursery `tasks`, and return the address on which it really listens. The
+    server is the function `serve`, which is run by `tasks.start(serve, address)`.
+
+    Raises `CannotListen` if the address cannot be used. `setting` is the name of the peer's setting that the address comes
+    from, and appears only in that error's message.
+    """
     try:
         bound: Address = await tasks.start(serve, address)
     except (OSError, UnicodeError) as error:  # the second for a name that no name server may be asked for
@@ -27,7 +32,9 @@ def _verifiers(secret: Token) -> list[bytes]:
 
 
 def access_of(settings: PeerSettings) -> Access | None:
-    """The tokens that a peer accepts; None if everybody may do everything."""
+    """Return the access tokens that a peer with these `settings` accepts from the start, each with its role: the cluster's
+    secret for other peers, and the operator's token for administration. Return None if the cluster has no secret, so that
+    everybody may do everything."""
     if settings.secret is None:
         return None
     peers = dict.fromkeys(_verifiers(settings.secret), Role.PEER)
@@ -35,7 +42,9 @@ def access_of(settings: PeerSettings) -> Access | None:
 
 
 def authors_of(settings: PeerSettings) -> dict[bytes, bytes] | None:
-    """What the log calls the tokens of `access_of`, by their ids."""
+    """Return the words by which log entries name a sender that has used a built-in access token, as a mapping from the
+    token's id to the word. The word is `PEER` for the cluster's secret and `OPERATOR` for the operator's token. Return None
+    if the peer's `settings` have no secret, so that no tokens are used."""
     if settings.secret is None:
         return None
     peers = dict.fromkeys(map(token_id, _verifiers(settings.secret)), PEER)

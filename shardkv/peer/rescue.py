@@ -30,9 +30,13 @@ RETRY_S = 2.0
 
 
 async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
-    """Save the databases of a replica that no longer runs. `gone` names those whose files were deleted or replaced.
+    """Save a peer's data after its database files were deleted or replaced while it ran, by copying the still open
+    databases into a new folder in its directory.
 
-    It tries until a copy succeeds, and then raises the `StoreError` with which the peer ends."""
+    `replica` holds the peer's databases, and must have stopped running. `gone` names the affected ones ("log" or "state").
+    The copy is tried until it succeeds, or the peer's whole directory is gone. Then this raises a `StoreError` that tells
+    the operator what has happened, and with which the peer ends.
+    """
     cause = f"files of {' and '.join(f'{name}/' for name in gone)} were deleted, moved or replaced while the peer ran"
     for writer, _ in replica.writers:
         writer.close()
@@ -50,7 +54,12 @@ async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
 
 
 async def _copy(replica: Replica, waiting: Waiting, cause: str) -> Path | None:
-    """Return the folder with the copy, or None if the peer's whole directory is gone."""
+    """Copy the open databases of `replica` into a new folder in the peer's directory, and try again until that succeeds.
+    Return the folder, or None if the peer's whole directory is gone.
+
+    `waiting` answers on the peer's ports meanwhile. After each failure it is given a new explanation for the operator,
+    which begins with `cause`, the sentence that says which files were lost.
+    """
     directory = replica.settings.directory
     await trio.sleep(FIRST_TRY_S)
     while True:

@@ -17,8 +17,13 @@ from shardkv.tools.inspect.words import Row
 
 @dataclass
 class ShardMove:
-    """One shard that a change has moved. Times are wall times in ms, None if no log says them. `rows` is how many
-    rows were installed."""
+    """This describes the move of one shard from the group `source` to the group `target`, during a change of the cluster's
+    configuration.
+
+    The times say when the source froze the shard, when its first rows reached the target, when the target installed it, and
+    when the source deleted it. They are wall times in ms, or None if no log says them. `rows` is how many rows the target
+    has installed.
+    """
 
     shard: int
     source: int
@@ -32,17 +37,22 @@ class ShardMove:
 
 @dataclass
 class Configuration:
-    """A configuration. The fields are the keys of `config-history --json`.
+    """This holds all that the disks show about one configuration of a cluster, and about the change that led to it. A
+    configuration says which group has each shard, and which servers each group has. The fields are the keys of `shardkv
+    inspect config-history --json`.
 
-    `posted_ms` is when it became the next configuration, and `in_force_ms` when it came into force. `request` is the
-    id of the client's request in hex, "" if it had none. `client` and `seq` are those of the controller's session, if
-    it used one. `source` is "log", or "history" for the controllers' state: its times are when the change began, and
-    when the last shard had moved. `committed`: its entry is certainly committed.
+    `posted_ms` is when the controllers stored it as the next configuration, and `in_force_ms` when it came into force.
+    `request` is the id of the client's request in hex, or "" if it had none. If the controller wrote it in a client
+    session, `client` is that session's id and `seq` the number of the write. `committed` says that its log entry is
+    certainly committed.
 
-    `finished`: it is or was in force. `cancelled` says why the change was cancelled, "" if it was not, and `cancelled_ms`
-    when. `stayed` are the shards that it did not move then, as far as that is known.
+    `source` says where it was found: "log" for the controllers' log, or "history" for their stored state. In the second
+    case the two times are when the change began, and when the last shard had moved.
 
-    `repair` is "rebuild" or "recovery" if it comes from one, and `note` then says what was done.
+    `finished` says that it is or was in force. `cancelled` says why the change was cancelled, or is "" if it was not, and
+    `cancelled_ms` says when. `stayed` lists the shards that a cancelled change did not move, as far as that is known.
+
+    `repair` is "rebuild" or "recovery" if the configuration comes from such a repair, and `note` then says what was done.
     """
 
     num: int
@@ -66,24 +76,31 @@ class Configuration:
 
 
 def config_record_of(config: ShardConfig, record: str, **more: Any) -> ConfigRecord:
-    """Describe a configuration as a write of the controllers' `record`. `more` are further fields of `ConfigRecord`."""
+    """Convert `config`, an assignment of shards to groups, into the form in which `inspect` reports a configuration that it
+    has found on a controller's disk. `record` says as what the controllers stored it: the next, the current or a past
+    configuration. `more` are further fields of `ConfigRecord`."""
     groups = {str(gid): list(servers) for gid, servers in config.groups.items()}
     return ConfigRecord(config.num, list(config.shards), groups, record, **more)
 
 
 def configuration_of(record: ConfigRecord, committed: bool = True) -> Configuration:
-    """Begin a `Configuration` with what a single record says of it."""
+    """Create a `Configuration`, the full history of one assignment of shards to groups, from a single `record` of it on a
+    controller's disk. What the record does not say, such as the moves of shards, is left for the caller to fill in.
+    `committed` says whether the record is certainly committed."""
     posted_ms, groups, shards = record.begun_ms or None, record.groups, record.shards
     return Configuration(record.num, posted_ms, None, record.request, None, None, "history", committed, groups, shards)
 
 
 def shard_config_of(config: Configuration) -> ShardConfig:
-    """Return the cluster's own value for a configuration, without its history."""
+    """Return only the number, the assignment of shards and the groups' servers of `config`, without its history, as the
+    `ShardConfig` with which the cluster itself works."""
     return ShardConfig(
         config.num, tuple(config.shards), {int(gid): tuple(names) for gid, names in config.groups.items()}
     )
 
 
 def shard_config_in(info: Row | None) -> ShardConfig | None:
-    """Parse `config` or `config_committed` of the answer to `info`. Returns None if the peer has no configuration to show."""
+    """Return the configuration (the assignment of shards to groups) that `inspect` has read from a peer's disk, or None if
+    the peer has none to show. The argument is the field `config` or `config_committed` of the peer's summary, as `shardkv
+    inspect info` reports it."""
     return ShardConfig.from_json(info["json"]) if info and info.get("json") else None

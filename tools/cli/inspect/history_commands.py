@@ -98,7 +98,12 @@ def history(
 
 
 def _show_list(directory: Path, prefix: bytes, shards: int | None, in_hex: bool, as_json: bool) -> bool:
-    """Print the list. Returns whether a disk is damaged."""
+    """Print the output of `shardkv inspect history` without a key: the recent writes to keys that begin with `prefix`, with
+    the commands that help to undo them. Return whether corrupt data on a disk has made the list incomplete.
+
+    `directory` is the cluster or peer to read. `shards` is the cluster's number of shards, or None to find it on the disk.
+    With `in_hex`, keys are shown in hex, and with `as_json` the output is JSON.
+    """
     from shardkv.tools.inspect.judge.write_list import write_list  # which takes long to load
 
     found = write_list(directory, prefix, shards)
@@ -161,13 +166,19 @@ def _keys_text(prefix: bytes, in_hex: bool) -> str:
 
 
 def _typed(key: bytes) -> tuple[str, bool]:
-    """A key or prefix as an argument of a command, and whether the command needs --hex for it."""
+    """Return how to write a key or a prefix on a `shardkv` command line: the argument's text, and whether that text is hex,
+    so that the command needs --hex."""
     return (key.decode(), False) if is_text(key) and key_meant(key) == key else (key.hex(), True)
 
 
 def _saving(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
-    """The command that saves keys from before a run: those with `prefix`, or else those with the prefix of the run's keys.
-    None if the run has destroyed no value, or if its entries are too old to have a time."""
+    """Return the shell command that saves keys to a file as they were just before `run`, so that the user can undo the run.
+    A run is a series of writes of one kind by one client, without a long pause.
+
+    The command reads the cluster in `directory`. It saves the keys that begin with `prefix`. Without one, it saves those
+    with the common prefix of the run's keys, or the run's only key. Return None if the run has overwritten or removed no
+    value, or if its log entries have no timestamp.
+    """
     if not run.destroyed or not run.first_ms:
         return None
     if prefix or run.lowest != run.highest:
@@ -186,7 +197,9 @@ def _scan(run: WriteRun, directory: Path, prefix: bytes) -> str:
 
 
 def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
-    """Print the history of a key. Returns whether a disk is damaged."""
+    """Print the output of `shardkv inspect history` for one key: each operation on the key that the cluster or peer in
+    `directory` still knows. `question` holds the key and the command's options. Return whether corrupt data on a disk has
+    made the history incomplete."""
     from shardkv.tools.inspect.judge.key_history import key_history  # which takes long to load
 
     found = key_history(directory, question)

@@ -33,9 +33,16 @@ Groups = Mapping[int, GroupHistory | None]
 
 
 class Write(NamedTuple):
-    """One operation that has changed keys, from `lowest` to `highest` (in hex). `to_key` says what it did to the key that was
-    asked about: "created", "destroyed" (overwritten or removed) or "". The kind "election" marks a new term instead.
-    `named` counts all keys of the operation, also those that it has left unchanged."""
+    """This describes one operation in the log of the group `gid` that has changed keys: how many it has created,
+    overwritten and removed, and the `lowest` and `highest` of them (in hex). `named` counts the keys that it mentions, also
+    those that it has left unchanged. `client` is the client's id, and `by` names its access token.
+
+    `kind` is "put", "load" (a batch of puts), "delete" or "transaction". A record of the kind "election" is no write, but
+    marks the beginning of a new term.
+
+    If the user has asked about one key, `to_key` says what the operation did to that key: "created", "destroyed"
+    (overwritten or removed) or "" (nothing).
+    """
 
     time_ms: int
     kind: str
@@ -54,8 +61,12 @@ class Write(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class WriteRun:
-    """A run, with the sums of its `Write`s. `kind` is put, load, delete or transaction. A key counts each time that it is
-    written. `whole` means that all groups are known far enough back to show that the run did not begin earlier."""
+    """This sums up a run: a series of writes of one kind by one client, without a long pause. `kind` is "put", "load"
+    (batches of puts), "delete" or "transaction".
+
+    The other fields are the totals and ranges of those of its `Write`s; a key counts each time that it is written. `whole`
+    means that the history of all groups is known far enough back to show that the run did not begin earlier.
+    """
 
     kind: str
     is_batch: bool
@@ -74,7 +85,8 @@ class WriteRun:
     whole: bool = False
 
     def add(self, write: Write) -> None:
-        """Count one more operation."""
+        """Add one operation, `write`, to this series of writes: update its counts of keys, its range of keys and its first
+        and last time."""
         self.first_ms, self.last_ms = min(self.first_ms, write.time_ms), max(self.last_ms, write.time_ms)
         self.lowest, self.highest = min(self.lowest, write.lowest), max(self.highest, write.highest)
         self.named += write.named
@@ -87,20 +99,24 @@ class WriteRun:
 
     @property
     def destroyed(self) -> int:
-        """The number of values that the run has overwritten or removed."""
+        """Return the number of values that this series of writes has overwritten or removed."""
         return self.overwritten + self.removed
 
     @property
     def prefix(self) -> bytes:
-        """The longest prefix that all its keys share."""
+        """Return the longest prefix that all keys share which this series of writes has changed."""
         return commonprefix([bytes.fromhex(self.lowest), bytes.fromhex(self.highest)]) or b""  # noqa: RUF071  # no paths
 
 
 @dataclass
 class RunList:
-    """The runs in the order of their first writes. For each group, `complete_after` has the time after which no write is
-    missing: 0 if none is missing at all, and None if there is no such time. `limits` say what else is not known, and
-    `damaged` that a corrupt disk is among the reasons."""
+    """This lists the recent writes of a cluster as `runs`, in the order of their first writes, and says how complete the
+    list is. A run is a series of writes of one kind by one client, without a long pause.
+
+    `complete_after` maps each group's id to the time, in ms since 1970, after which none of its writes is missing: 0 if
+    none is missing at all, and None if there is no such time. `limits` are phrases for the user that say what else is not
+    known, and `damaged` says that corrupt data on a disk is among the reasons.
+    """
 
     runs: list[WriteRun] = field(default_factory=list)
     complete_after: dict[int, int | None] = field(default_factory=dict)
@@ -117,7 +133,14 @@ def list_runs(
     names: Mapping[str, str] | None = None,
     around: tuple[int, int] | None = None,
 ) -> RunList:
-    """List the runs of writes to keys with this `prefix`. `read.write_counts` explains the other options."""
+    """Read the recent writes of the shard `groups` to keys that begin with `prefix`, and return them grouped into runs. A
+    run is a series of writes of one kind by one client, without a long pause.
+
+    `groups` maps each group's id to its readable peers, or to None if it has none. `shards` is the cluster's number of
+    shards, or None to find it on the disk. If `key` is given, each run also says what it did to that key. `names` maps the
+    ids of access tokens to their names, to say who wrote. `around` is a first and a last time in ms: it asks for a quick
+    look at the batches and deletes between them, which may leave out other writes.
+    """
     found = RunList()
     watched = None if key is None else key.hex()
     options = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
@@ -139,9 +162,15 @@ def list_runs(
 def _read_group(
     group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], found: RunList
 ) -> int | None:
-    """Write the group's batches to the first file, and its other writes to the second. Returns its `complete_after`.
+    """Read the recent writes of one shard group from its peers into two temporary `files`, as JSON: batch operations into
+    the first, and other writes into the second. `options` are arguments for `read.write_counts.write_counts`. What could
+    not be read is noted in `found`.
 
-    The peer that reaches back furthest is read first, and the others add only later entries. So each entry counts once.
+    Return the time in ms after which no write of the group is missing: 0 if none is missing at all, and None if there is no
+    such time.
+
+    The peer whose history reaches back furthest is read first, and the others add only later entries. So each entry counts
+    once.
     """
     if not (shapes := group.shapes):
         return None
@@ -185,7 +214,10 @@ def _writes(file: IO[str], gid: int) -> Iterator[Write]:
 
 
 def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
-    """Group writes, which come in the order of their times, into runs."""
+    """Group writes, which come in the order of their times, into runs.
+
+    A run is a series of writes of one kind by one client, without a long pause.
+    """
     runs: list[WriteRun] = []
     latest: dict[tuple[object, ...], WriteRun] = {}
     elected_ms = 0
@@ -206,7 +238,11 @@ def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
 
 
 def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun]) -> Iterator[Write]:
-    """Add each put to the load that it belongs to, if there is one. Yields the other writes."""
+    """Add each single put among `singles` to the bulk load that it belongs to, if there is one, and yield all other writes.
+
+    The loads are those of `runs` with the kind "load": series of batches of puts by one client. A put belongs to a load of
+    its client if it is within `BESIDE_MS` of it, because a batch of one key is sent as a single put.
+    """
     loads: dict[tuple[int, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":

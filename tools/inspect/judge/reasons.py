@@ -24,14 +24,18 @@ NO_MAJORITY = "no-majority"
 
 
 class Reason(NamedTuple):
-    """Why an event happened: a word for programs, and the end of the event's text."""
+    """This says why an event in a peer's history happened, such as an election. `cause` is a fixed word for programs, such
+    as "timeout", or None if the reason is not known. `words` is the phrase to append to the event's description for
+    people."""
 
     cause: str | None = None
     words: str = ""
 
 
 def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], Reason]:
-    """Return why peer `me` asked for votes, by the number of its start and by the term."""
+    """Return why the peer with the id `me` has started each of its elections, as far as its `journal` (the history of
+    events on its disk) says. Each key of the result is a pair: the number of the peer's start during which the election
+    happened, and the election's term."""
     found = {}
     for line in journal:
         if line["name"] in _CAUSES:
@@ -45,7 +49,9 @@ def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], R
 
 
 def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
-    """Return why a leader stepped down, if it `was_paused` until just now, or if the line `before` that step says why."""
+    """Return why a leader has stepped down, or an empty `Reason` if that is not known. `was_paused` says that its process
+    had not been running until just before. `before` is the preceding line in its journal (the history of events on its
+    disk), which may say that it heard no majority."""
     if was_paused:
         return Reason("paused", ", after its pause")
     if before is not None and before["name"] == NO_MAJORITY_HEARD:
@@ -54,8 +60,12 @@ def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
 
 
 def noted_event(name: str) -> tuple[str, str, int] | None:
-    """Return the kind and the text of a line about a pause, a compaction or a request, and how many ms before the line its
-    event began. None for any other line."""
+    """Turn a line of a peer's journal (the history of events on its disk) into an event to show, if the line is about a
+    pause of the process, a compaction of the log, or a request to change the cluster. `name` is the line's text.
+
+    Return the event's kind, its description, and how many ms before the line the event began. Return None for any other
+    line.
+    """
     if name.startswith(ASKED):
         return "request", f"is {name}", 0
     words, _, digits = name.rpartition(" ")

@@ -27,8 +27,12 @@ SHOWN = 5
 
 
 def write_list(path: Path, prefix: bytes, shards: int | None) -> RunList:
-    """List the writes to keys with this prefix, for the directory of a cluster or of a peer, or for the address of a peer.
-    Raises `Failure` if no shard group can be read there."""
+    """Return the recent writes to keys that begin with `prefix`, grouped into series by one client, with notes on what is
+    missing.
+
+    `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of shards,
+    or None to find it on the disk. Raises `Failure` if no group that stores keys can be read there.
+    """
     scope, errors = scope_of([path]), list[Unreadable]()
     heads = dict(read_each(lambda place: (place, heading_of(place)), scope.places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
@@ -61,7 +65,13 @@ def runs_of_peers(
     prefix: bytes = b"",
     key: bytes | None = None,
 ) -> RunList:
-    """List the runs of these peers of one cluster, whose controllers know these configurations. See `list_runs`."""
+    """Return the recent writes that some peers of one cluster hold, grouped into runs. A run is a series of writes of one
+    kind by one client, without a long pause.
+
+    `heads` maps the location of each peer to its summary. `known` are the cluster's configurations, oldest first; the last
+    one shows which groups should be there. `shards` is the cluster's number of shards, or None to find it on the disk. Only
+    writes to keys that begin with `prefix` are listed. If `key` is given, each run also says what it did to that key.
+    """
     place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
     groups: dict[int, GroupHistory | None] = {gid: None for gid in (known[-1].shards if known else ()) if gid}
     for gid in {one.gid for one in heads.values()} - {0}:
@@ -79,10 +89,14 @@ def runs_of_peers(
 
 
 def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
-    """Choose the runs for the history of the key that they were listed for: its own runs, and their neighbours. A neighbour
-    has destroyed values in the same range of keys, or is by the same client.
+    """Choose which runs to show in the history of `key`. A run is a series of writes of one kind by one client, without a
+    long pause. `runs` must have been listed for this key, so that each says what it did to it.
 
-    Returns the chosen runs in order, how many such runs are left out, and a prefix that covers the runs that harmed the key.
+    The choice is among the runs that wrote the key, and their neighbours. A neighbour has overwritten or removed values,
+    and either lies in the same range of keys or is by the same client.
+
+    Return the chosen runs in order, how many such runs are left out, and a key prefix that covers the runs which overwrote
+    or removed the key.
     """
     wrote = [run for run in runs if run.to_key]
     own = {*mass_runs_of_key(wrote), *wrote[-SHOWN:]}
@@ -104,5 +118,7 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
 
 
 def _range(prefix: bytes) -> bytes:
-    """The prefix up to its last separator. The two parts of an interrupted command may have `user/0` and `user/1`."""
+    """Cut a key prefix back to its last separator, which is any ASCII character but a letter or a digit: `user/0` becomes
+    `user/`. So two parts of one interrupted bulk command, with the prefixes `user/0` and `user/1`, count as the same range
+    of keys."""
     return re.sub(rb"[0-9A-Za-z\x80-\xff]+\Z", b"", prefix)

@@ -25,7 +25,13 @@ _PRESENT, _DELETED = b"+", b"-"
 
 @contextmanager
 def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[Window]:
-    """As `open_window`, for a caller that needs one player, and calls `limit_memory` between entries."""
+    """Open the recent history on the disk of `peer` for a replay in bounded memory, for the duration of a `with` block. The
+    yielded `Window` gives the peer's log entries, and can restore its state as of an earlier entry. `shards` is the
+    cluster's number of shards, or None to find it on the disk.
+
+    Unlike with `open_window`, the caller may create only one `Player` (the object that applies entries to a restored
+    state), and must call the window's `limit_memory` between entries.
+    """
     _ = peer.log
     shards = shard_count(peer, shards)
     with peer.view(shards) as view, ExitStack() as stack:
@@ -33,7 +39,12 @@ def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[Window]
 
 
 class SpillingWindow(Window):
-    """It keeps the frames of the pieces in a file, and its player's older changes in a database. `stack` closes both."""
+    """This gives access to a peer's recent log entries and earlier states, as any `Window` does, but keeps bulky data on
+    disk instead of in memory.
+
+    The records of old writes that it has read go to a temporary file. The changes that a replay of entries makes go to a
+    temporary database when they grow large. `stack` closes and deletes both.
+    """
 
     def __init__(self, peer: OpenPeer, view: View, shards: int | None, stack: ExitStack) -> None:
         super().__init__(peer, view, shards)
@@ -61,7 +72,8 @@ class SpillingWindow(Window):
         return Overlay(self._changes)
 
     def limit_memory(self, state: WriteTxn) -> None:
-        """See `Window`."""
+        """Move the changes that a replay of log entries has made from memory to a temporary database, if they exceed
+        `MEMORY_BYTES`. `state` is the view of the `Player` that does the replay. Call this between entries."""
         assert isinstance(state, Overlay) and self._changes is not None
         if state.size_bytes <= MEMORY_BYTES:
             return
@@ -79,12 +91,15 @@ class SpillingWindow(Window):
 
 
 def _own(table: str) -> str:
-    """The table of changes for a table of the state. It has another name, because every database has a `meta` of its own."""
+    """Return the name of the table in the temporary database that holds a replay's changes to the peer's table `table`. The
+    names must differ, because the peer has a table "meta" and the temporary database needs a "meta" of its own."""
     return f"changed_{table}"
 
 
 class _ChangesOnDisk:
-    """A state that must not be written, with the changes in `engine` laid over it."""
+    """This shows a peer's data, `state`, together with changes that a replay of log entries has made to it, without writing
+    to the peer's disk. The changes are in a temporary database, which the owner assigns to the attribute `engine`. Until
+    then, reads show `state` alone."""
 
     def __init__(self, state: Readable) -> None:
         self._state, self.tables = state, state.tables
@@ -101,7 +116,9 @@ class _ChangesOnDisk:
 
 
 class _Both:
-    """The two calls of a `ReadTxn` that an `Overlay` makes."""
+    """This reads two transactions as one: a row that is written or deleted in `changes` hides the row with the same key in
+    `state`. `tables` are the names of the tables in `state`. Of the methods of a `ReadTxn` it has only `get` and `scan`,
+    because its only user, an `Overlay`, calls no others."""
 
     def __init__(self, changes: ReadTxn, state: ReadTxn, tables: Sequence[str]) -> None:
         self._changes, self._state, self._names = changes, state, {table: _own(table) for table in tables}

@@ -41,14 +41,17 @@ def write_counts(
     key: str | None,
     around: tuple[int, int] | None,
 ) -> Iterator[Row]:
-    """Count the writes to keys with this `prefix`, in the entries after index `after` and up to index `last`.
+    """Replay the log of the peer in `directory`, and count how many keys each operation has created, overwritten and
+    removed. Only keys that begin with `prefix` count, and only entries after the index `after` and up to the index `last`.
 
-    It yields objects {rows}, where a row has the fields of `ask.runs.Write`. The last object is {start, start_ms, end}:
-    the index and the time of the state at which the count began, and the index at which it ended. `start_ms` is None if that
-    time is not known.
+    This yields dictionaries {"rows": [...]}, where each row is a list that describes one operation with the fields of
+    `ask.runs.Write`, except the group's id. The last dictionary has "start" and "start_ms", the index and the time after
+    which the count began (the time is None if it is not known), and "end", the index at which it ended.
 
-    `prefix` and `key` are in hex, and `names` are the names of tokens by their id. `around` is a first and a last time, and
-    asks for a quick look at the batches and deletes between them, which may leave out other writes. Raises `StoreError`.
+    `shards` is the cluster's number of shards, or None to find it on the disk. If `key` is given, each row also says what
+    the operation did to that key. `prefix` and `key` are in hex. `names` maps the ids of access tokens to their names, to
+    say who wrote. `around` is a first and a last time in ms: it asks for a quick look at the batches and deletes between
+    them, which may leave out other writes. Raises `StoreError` if the peer's data cannot be read.
     """
     wanted, watched = bytes.fromhex(prefix), None if key is None else bytes.fromhex(key)
     author = cache(partial(token_name, directory=directory, earlier=names))
@@ -84,7 +87,12 @@ def write_counts(
 
 
 def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:
-    """The index of a state that is early enough, or else that of the earliest one. Older pieces of the past are not read."""
+    """Return the log index of the state from which a replay of a peer's recent history (`window`) can begin.
+
+    That is a state from no later than the first time in `around`, if that is given and there is such a state. Otherwise it
+    is the index `after`, if that is not 0 and the history reaches back so far, or else the index of the earliest state.
+    History older than necessary is not read.
+    """
     if around and 0 < (found := window.start_at(around[0])).time_ms <= around[0]:
         return found.at.index
     return after if after and window.start_for(after).index <= after else window.first.index
@@ -95,7 +103,13 @@ def _may_be_mass(entry: Entry) -> bool:
 
 
 def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes | None) -> list[object] | None:
-    """Apply an operation. Returns its part of a row, or None if it has changed no key with the prefix."""
+    """Apply `operation` to the replayed state in `player`, and describe what it did to the keys that begin with `prefix`.
+    Return None if it has changed none of them.
+
+    Otherwise return these fields of `ask.runs.Write`: the kind of operation, whether it is a batch, the numbers of keys
+    named, created, overwritten and removed, the lowest and the highest changed key in hex, and what it did to the key
+    `watched`.
+    """
     command, view, machine = decoded_operation(operation).command, player.view, player.machine
     if not isinstance(command, KeyCommand) or not (keys := [key for key in _keys(command) if key.startswith(prefix)]):
         player.do(operation)
@@ -128,14 +142,16 @@ def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes |
 
 
 def _keys(command: KeyCommand) -> Iterable[bytes]:
-    """The keys that a command may write, each once. For a plain batch this is faster than `keys_in`."""
+    """Return the keys that `command` may write, each once. For a transaction without nested ones and without an "otherwise"
+    branch, this takes a faster way than the general function `keys_in`."""
     if isinstance(command, Transact) and not command.otherwise and Transact not in map(type, command.steps):
         return {step.key for step in command.steps}
     return keys_in(command)
 
 
 def _kind(command: KeyCommand) -> tuple[str, bool]:
-    """The kind of a command, and whether it has the form of a batch of `put_many`, `delete_many` or `shardkv load`."""
+    """Return the kind of write that `command` is ("put", "load" for a batch of puts, "delete" or "transaction"), and
+    whether it has the form of a batch as `put_many`, `delete_many` or `shardkv load` send it."""
     if not isinstance(command, Transact):
         return "delete" if isinstance(command, Delete) else "put", False
     kinds = set() if command.checks else set(map(type, command.steps))
