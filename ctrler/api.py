@@ -140,7 +140,8 @@ class Control(IntEnum):
 
 
 class RequestState(StrEnum):
-    """The state tells a client what became of its request for a change of the configuration."""
+    """This tells a client what became of its request for a change of the configuration, such as a join: the change waits,
+    runs, is done, was cancelled, or is unknown to the controllers."""
 
     WAITS = "waits"
     """The change waits in the leader's queue, and has not begun."""
@@ -205,8 +206,9 @@ TEXT_MAX = 2000
 
 
 class Repair(NamedTuple):
-    """A repair is a change of the configuration after a disaster. Unlike a join, a leave or a move, it does not take shards
-    from their old groups. This tuple is its entry in the controllers' history."""
+    """This tuple describes one repair in the controllers' history. A repair is a change of the configuration after a
+    disaster, such as the loss of a group or of the controllers' data. Unlike a join, a leave or a move, it does not fetch
+    shards from their old groups."""
 
     kind: str
     """This says what kind of repair it was: "rebuild", "recovery" or "restore"."""
@@ -221,8 +223,9 @@ class Repair(NamedTuple):
 
 
 class RecordedRecovery(NamedTuple):
-    """This describes a recovery that an operator asked for and that was not cancelled, as `shardkv ctrl status` shows
-    it."""
+    """This describes one recovery that the controllers have stored and that was not cancelled: what the operator asked
+    for, and how far the work is. A recovery gives the shards of lost groups to other groups. `shardkv ctrl status` shows
+    this information."""
 
     asked: RecoveryRequest
     """This is what the operator gave to `shardkv recover`, such as the lost groups and the copies to recover from."""
@@ -233,8 +236,8 @@ class RecordedRecovery(NamedTuple):
 
 
 class Overview(NamedTuple):
-    """The overview tells tools what the controllers know besides the configuration: the groups' addresses, and unfinished
-    work."""
+    """This is the controllers' reply to a tool that asks what they know besides the configuration. It has the groups'
+    addresses, and says which work is unfinished, such as the restore of a backup."""
 
     pending_work: str
     """This is "rebuild" or "restore" if the controllers have no configuration and must get it in that way, rather than from
@@ -256,8 +259,12 @@ def _checked_text(value: Any) -> str:
 
 
 def checked_repair(value: Any) -> Repair:
-    """Convert the array `[kind, after, num, [gid, ...], text]` from a reply or a stored record to a `Repair`. Raises
-    `CodecError` if it is malformed."""
+    """Decode the description of a repair, which is a change of the configuration after a disaster. This converts the
+    array `[kind, after, num, [gid, ...], text]` from a reply or a stored record to a `Repair`. Raises `CodecError` if it
+    is malformed.
+
+    `after` and `num` are the configuration numbers before and after the repair, and each `gid` is a lost group.
+    """
     kind, after, num, lost, text = array(value, 5)
     numbers = (checked_int(field, 0, MAX_NUM, "a number") for field in (after, num))
     return Repair(
@@ -266,8 +273,9 @@ def checked_repair(value: Any) -> Repair:
 
 
 def checked_recovery_request(value: Any) -> RecoveryRequest:
-    """Convert an array from a message or a stored record to a `RecoveryRequest`. Raises `CodecError` if it is malformed, or
-    if its request id is empty."""
+    """Decode an operator's request to give the shards of lost groups to other groups. `value` is an array from a message
+    or a stored record, and the result is a `RecoveryRequest`. Raises `CodecError` if it is malformed, or if its request
+    id is empty."""
     request, lost, targets, sources, empty = array(value, 5)
     if not checked_request(request) or type(empty) is not bool:
         raise CodecError(f"not the request of a recovery: {shown(value)}")
@@ -277,7 +285,9 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
 
 
 def _retire_fields(args: list[Any]) -> list[Any]:
-    """Check the arguments of RETIRE, and return the fields of `RetireGroups`. Earlier releases send only the first two."""
+    """Check the arguments of a RETIRE request, which gives up lost groups forever, and return the fields of a
+    `RetireGroups` tuple. These are the groups' numbers, the shard moves into them that had finished, and the operator's
+    request for a recovery. Clients of earlier releases do not send the last one, which is then None."""
     gids, arrived, *asked = array(args, 3 if args[2:] else 2)
     return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
 
@@ -297,7 +307,8 @@ def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
 
 
 def _recover_fields(args: list[Any]) -> list[Any]:
-    """Check the arguments of RECOVER, and return the fields of `Recover`: the request id and a `RecoveryOrder`."""
+    """Check the arguments of a RECOVER request, which gives the shards of lost groups to other groups. Returns the fields
+    of a `Recover` tuple: the request id, and a `RecoveryOrder` that names the lost groups and their successors."""
     request, lost, peers, highest, held, text = array(args, 6)
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in (array(pair, 2) for pair in array(held))}
     highest = checked_int(highest, 0, MAX_NUM, "a number")
@@ -306,8 +317,10 @@ def _recover_fields(args: list[Any]) -> list[Any]:
 
 
 def _standing_fields(args: list[Any]) -> list[Any]:
-    """Check the arguments of STANDING, and return the fields of `GetStanding`: a group number, and addresses or None. The
-    addresses are dropped if the caller is a controller (group 0).
+    """Check the arguments of a STANDING request, by which each peer regularly asks the controllers for news, such as
+    whether its group was given up. Returns the fields of a `GetStanding` tuple: the peer's group number, and the peer's
+    {name: address} if its group has ever held shards, or else None. The addresses are dropped if the caller is a
+    controller (group 0).
 
     Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which peers
     conclude that the controllers run an earlier release.
@@ -330,8 +343,12 @@ def _token_name(value: Any) -> str:
 
 
 def _row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: Arguments) -> Row:
-    """Make the row of `METHODS` for one kind of request, which needs at least this `role`. `fields` checks the arguments that
-    arrive. The row makes a named tuple of type `kind` from them, and the service gets that tuple as its only argument."""
+    """Make one entry of `METHODS`, the table that says how a controller checks and serves each kind of request.
+
+    `role` is the least access right that a caller needs. `fields` is a function that checks the arguments from the
+    network and returns their values. These values become a named tuple of type `kind`, which is the only argument that
+    the request's handler gets.
+    """
     way = Way.CHANGE if kind in get_args(ChangeRequest) else Way.CONTROL
     return Row(role, way, lambda args: [kind(*fields(args))])
 
@@ -403,7 +420,8 @@ class PastConfig(NamedTuple):
 
 
 def _history_of(reply: Reply) -> list[PastConfig]:
-    """Decode a successful reply to HISTORY into its past configurations. Raises `CodecError` if the reply is malformed."""
+    """Decode the controllers' successful reply to a HISTORY request, and return the past configurations that it lists.
+    Raises `CodecError` if the reply is malformed."""
     history = []
     for row in array(reply.fields[0]):
         num, text, request, begun_ms, in_force_ms = array(row, 5)
@@ -418,8 +436,9 @@ def _history_of(reply: Reply) -> list[PastConfig]:
 
 
 def _request_state_of(reply: Reply) -> tuple[RequestState, int, str]:
-    """Decode a successful reply to REQUEST into the request's state, the number of its configuration, and the reason if it
-    was cancelled. Raises `CodecError` if the reply is malformed."""
+    """Decode the controllers' successful reply to the question of what became of a requested change (the method REQUEST).
+    Returns the change's state, such as waiting or done, the number of the configuration that it makes, and the reason if
+    it was cancelled. Raises `CodecError` if the reply is malformed."""
     state, num, why = reply.fields
     if state not in tuple(RequestState) or type(num) is not int or type(why) is not str:
         raise CodecError(f"not the state of a request: {shown(list(reply.fields))}")
@@ -439,16 +458,21 @@ def _status_of(reply: Reply) -> dict[str, Any]:
 
 
 def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
-    """Return the recoveries that are listed in a result of `ControllerClient.status`. The list is empty if the controllers
-    run a release that does not report them."""
+    """Return the recoveries that are listed in `status`, a dictionary from `ControllerClient.status`. A recovery gives
+    the shards of lost groups to other groups. The list is empty if the controllers run a release that does not report
+    them."""
     rows = (array(row, 3) for row in array(status.get("recoveries", [])))
     return [RecordedRecovery(checked_recovery_request(asked), num, done) for asked, num, done in rows]
 
 
 def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
-    """Decide from the controllers' status which change an operator means by a cancel that names none. Returns the number of
-    the running change, or else the request id of the only unfinished recovery. Raises `Refused` if nothing runs, or if
-    several recoveries are unfinished."""
+    """Decide what to cancel if an operator asks for a cancel without naming a change of the configuration. `status` is
+    the dictionary from `ControllerClient.status`.
+
+    Returns the number of the running change. If none runs, it returns the request id of the only unfinished recovery (an
+    operator's request to give the shards of lost groups to other groups). Raises `Refused` if no change runs and there is
+    not exactly one such recovery.
+    """
     if status["next"] != status["current"]:
         return int(status["next"])
     unfinished = [recovery.asked.id for recovery in recoveries_in(status) if not recovery.done]
@@ -490,8 +514,13 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> Reply:
-        """Send a request to the controllers, and return the successful reply, decoded with this number of `fields`. Raises
-        `NoKey` if the reply says that a configuration does not exist, and `Refused` for any other error reply."""
+        """Send a request to the controllers, and return the successful reply, which must carry `fields` values after its
+        result code. Raises `NoKey` if the reply says that a configuration does not exist, and `Refused` for any other
+        error reply.
+
+        `deadline_s` limits the whole call (None means no limit), and `attempt_s` the wait for one controller. After
+        `late_s` seconds without a reply, the request is sent again.
+        """
         reply = decode_reply(await self._ask(method, args, deadline_s, attempt_s, late_s), fields)
         if reply.code is Code.NO_KEY:
             raise NoKey("there is no such configuration")
@@ -507,9 +536,13 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> list[Any]:
-        """Send a request to the controllers, and return their undecoded reply, even if it is an error. If the addresses
-        lead to both old and rebuilt controllers, the newest ones are asked. `attempt_s` limits the wait for one controller,
-        and after `late_s` without a reply the request is sent again."""
+        """Send a request to the controllers, and return their undecoded reply, even if it is an error. If controllers
+        were replaced after a loss of their data, and this client reaches both the old and the new ones, it asks the new
+        ones.
+
+        `deadline_s` limits the whole call, `attempt_s` limits the wait for one controller, and after `late_s` without a
+        reply the request is sent again.
+        """
         effect = METHODS[method].way is Way.CHANGE or method is Control.CANCEL
         began = trio.current_time()
         await self._group.choose(deadline_s)
@@ -583,12 +616,14 @@ class ControllerClient:
     async def cancel(
         self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = DEADLINE_S
     ) -> int:
-        """Cancel the change with the id `request`, whether it runs or waits. Without `request`, cancel the running change,
-        or else the only unfinished recovery. A change that has ended already stays as it is.
+        """Cancel the change of the configuration that has the request id `request`, whether it runs or waits. Without
+        `request`, cancel the running change, or else the only unfinished recovery (a request to give the shards of lost
+        groups to other groups). A change that has ended already stays as it is.
 
-        Returns the change's number, or 0 if it had not begun. The call does not wait for shards to return: the change has
-        ended when `status` says that no change runs. With `accept_loss`, a shard returns to its old group even if its new
-        group is unreachable and may have accepted writes. Raises `Refused` if there is no such change.
+        Returns the number of the configuration that the change leads to, or 0 if it had not begun. The call does not wait
+        for shards to return: the change has ended when `status` says that no change runs. With `accept_loss`, a shard
+        returns to its old group even if its new group is unreachable and may have accepted writes. Raises `Refused` if
+        there is no such change.
         """
         wanted: bytes | int | None = request
         if wanted is None:  # name the change, or a repeat of this call could cancel the next one
@@ -656,16 +691,20 @@ class ControllerClient:
 async def upgrade(client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S) -> None:
     """Raise the feature level of the controllers and of all groups to `level` (`shardkv.ctrler.upgrade`). The caller must
     have checked that the programs of all peers support this level. Raises `Refused`, `Maybe` or `Unavailable`, and may be
-    called again after each."""
+    called again after each.
+
+    The feature level is the version of the rules by which peers apply their Raft logs.
+    """
     await client._call(Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
 
 
 async def rebuild(
     client: ControllerClient, groups: Addresses, lost: Sequence[int], deadline_s: float | None = CHANGE_DEADLINE_S
 ) -> int:
-    """Ask controllers that have lost their data to reconstruct the configuration from the shards that the groups hold. They
-    ask these `groups` and any others that they learn of, but do not wait for the `lost` ones. Returns the number of the new
-    configuration. Raises `Refused`, `Maybe` or `Unavailable`, and may be called again after each."""
+    """Ask controllers that have lost their data to reconstruct the configuration from the shards that the groups hold.
+    They ask the `groups`, given as {group number: {peer name: address}}, and any others that they learn of. They do not
+    wait for the groups whose numbers are in `lost`. Returns the number of the new configuration. Raises `Refused`,
+    `Maybe` or `Unavailable`, and may be called again after each."""
     args = [client.request_id(), _peers(groups), sorted(lost)]
     return number_of(await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
 
@@ -701,12 +740,12 @@ async def retire(
     arrived: Sequence[tuple[int, int]],
     asked: RecoveryRequest | None = None,
 ) -> None:
-    """Tell the controllers to give up the groups `gids` forever, as the first step of a recovery
-    (`shardkv.ctrler.recovery`).
+    """Tell the controllers to give up the groups `gids` forever, as the first step of a recovery, which gives the shards
+    of those lost groups to other groups (`shardkv.ctrler.recovery`).
 
-    `arrived` lists the moves into these groups that are known to have finished, as pairs of a shard and the number of its
-    change. `asked` is the operator's request, which the controllers store in order to refuse conflicting recoveries. Raises
-    `Refused` or `Unavailable`, and may be called again.
+    `arrived` lists the shard moves into these groups that are known to have finished, as pairs of a shard and the number
+    of the configuration that moved it. `asked` is the operator's request, which the controllers store in order to refuse
+    conflicting recoveries. Raises `Refused` or `Unavailable`, and may be called again.
     """
     await client._call(
         Control.RETIRE, [list(gids), [list(move) for move in arrived], *([asked] if asked else [])], 0, DEADLINE_S
@@ -714,9 +753,10 @@ async def retire(
 
 
 async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes) -> int:
-    """Ask the controllers to give the shards of retired groups to other groups, as `order` says. `request` is the request
-    id. The call has no deadline: it waits until the recovery has ended, so another task must copy the shards meanwhile.
-    Returns the number of the new configuration. Raises `Refused`."""
+    """Ask the controllers to give the shards of retired groups (lost groups that were given up forever) to other groups.
+    `order` names both sets of groups. `request` is a random id that makes it safe to repeat the call. The call has no
+    deadline: it waits until the recovery has ended, so another task must send the shards' contents to their new groups
+    meanwhile, for example from a backup. Returns the number of the new configuration. Raises `Refused`."""
     held = [list(item) for item in sorted(order.held.items())]
     args = [request, list(order.lost), _peers(order.new_groups), order.highest, held, order.text]
     return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
@@ -725,8 +765,12 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
 async def pass_on(
     client: ControllerClient, gid: int, command: bytes, deadline_s: float | None, attempt_s: float
 ) -> list[Any]:
-    """Send an encoded command of a recovery to the group `gid` through the controllers, and return the undecoded reply. The
-    detour is needed because only peers may install shards. Raises `Unavailable` at the deadline."""
+    """Send an encoded command to the group `gid` through the controllers, and return the undecoded reply. `shardkv
+    recover` uses this to put the shards of a lost group into another group: only peers may install shards, so an
+    operator's program cannot call the group directly.
+
+    `attempt_s` limits the wait for one controller. Raises `Unavailable` after `deadline_s` seconds.
+    """
     return await client._group.call(Control.PASS_ON, [gid, command], deadline_s=deadline_s, attempt_s=attempt_s)
 
 

@@ -36,8 +36,8 @@ yet."""
 
 
 class ChangeProgress:
-    """This collects the progress of a controller's shard moves, from which `shardkv ctrl status` is made. It exists only in
-    memory. `warn` gets lines for the peer's log."""
+    """This collects how far the shard moves of a controller are, so that `shardkv ctrl status` can show it. It exists
+    only in memory. `warn` is called with a line for the log when a large shard must be taken out of service for its copy."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
@@ -62,19 +62,24 @@ class ChangeProgress:
             self.steps[shard] = step
 
     def fell_back(self, num: int, shard: int, why: str) -> None:
-        """Count and log that change `num` has to freeze a large shard for the rest of its copy, for the reason `why`.
-        Clients of the shard then wait longer than usual."""
+        """Count and log that a large shard could not be copied to its new group while clients kept using it. The shard is
+        instead frozen (not served) for the rest of the copy, so its clients wait longer than usual. `num` is the number
+        of the configuration that moves the shard, and `why` is the reason for the log."""
         self.fallbacks += 1
         self._warn(f"change {num}: shard {shard} is frozen for the rest of its copy, because {why}")
 
 
 class Attempt:
-    """This is one attempt to move all shards of a change from their old groups (sources) to their new ones (targets).
+    """This is one attempt to move all shards of a change of the configuration from their old groups to their new ones.
 
-    First call the method that fits the change: `usual`, `first`, `repair` or `cancelled`. It returns the shards that stay
-    at their sources. Then store the result in the history, and call `give_back`. All methods may raise `MOVE_ERRORS`. `now`
-    is a clock in seconds, `page_bytes` says about how much is copied in one call, and `level` is the cluster's feature
-    level.
+    First call the method that fits the change: `usual` for a join, leave or move, `first` for the cluster's first
+    configuration, `repair` after a disaster, or `cancelled`. It returns the shards that stay at their old groups. Then
+    store the resulting configuration in the controllers' history, and call `give_back`, which lets the old groups serve
+    those shards again.
+
+    All methods may raise `MOVE_ERRORS`, for example if the change is cancelled meanwhile. `now` is a clock in seconds,
+    `page_bytes` says about how much is copied in one call, and `level` is the cluster's feature level. The feature level
+    is the version of the rules by which peers apply their Raft logs.
     """
 
     def __init__(
@@ -115,8 +120,12 @@ class Attempt:
         return {move.shard for move in self._moves if move.target is None} if stay else set()
 
     async def _prepare_many(self) -> None:
-        """Prepare a change with more shards than can move at once. Shards that are already frozen get the first turns. If
-        all shards are created empty, arrange that one write of the stored change covers them all."""
+        """Prepare a change of the configuration that has more shards than can move at the same time.
+
+        Shards that an earlier attempt has already frozen (taken out of service) are put first, because their clients are
+        waiting. If instead all shards are created empty, their groups are contacted now. The controller must store that
+        it may have installed a shard before it does so, and can then store that for all shards in one write.
+        """
         if any(move.source is not None for move in self._moves):
             self._moves = await self._sizes.frozen_first(self._moves)
             return
@@ -181,9 +190,13 @@ class Attempt:
         return await self.usual()
 
     async def repair(self) -> set[int]:
-        """Wait until the new groups serve all shards of a recovery. The controller copies nothing here, because
-        `shardkv recover` sends the shards. A rebuild has no such shards, and does not wait. Returns an empty set, since no
-        shard stays at its old group. Raises `CodecError` if a group's reply is malformed."""
+        """Wait until the shards of lost groups are served by their new groups, in a change that repairs the cluster after
+        a disaster. The controller copies nothing here, because the operator's command `shardkv recover` sends the shards.
+        A repair that only rebuilds the controllers' lost configuration has no such shards, and does not wait.
+
+        Returns the shards that stay at their old groups, which is always an empty set. Raises `CodecError` if a group's
+        reply is malformed.
+        """
         began, trouble = trio.current_time(), "`shardkv recover` copies the shards: if it has ended, run it again"
         waiting = {move.shard: move.target for move in self._copied_by_repair() if move.target is not None}
         try:
@@ -204,8 +217,9 @@ class Attempt:
         return await self.usual()  # without moves, this only clears the steps and the trouble of earlier attempts
 
     def _copied_by_repair(self) -> list[Move]:
-        """Return the moves of a recovery whose shards the operator's program must copy. All other shards of a rebuild or a
-        recovery are at their new owners before the change begins."""
+        """Return the moves whose shards the operator's command `shardkv recover` must copy, because their old groups are
+        lost. This is for a change that repairs the cluster after a disaster; all its other shards are at their new owners
+        before it begins."""
         return [move for move in self._moves if move.shard in self._change.installs]
 
     async def cancelled(self, repairs: Repairs) -> set[int]:
@@ -217,8 +231,12 @@ class Attempt:
         return await self._for_each(self._moves, self._mover.take_back)
 
     async def _skip_lost_versions(self, repairs: Repairs) -> None:
-        """Raise the key versions of each shard that returns to its old group although its new group, which is now given up,
-        may have served it. The old group then never reuses a version that clients have seen with another value."""
+        """Keep a cancelled change from making keys reuse their version numbers.
+
+        A shard may return to its old group although its new group, which is now lost and given up, may have accepted
+        writes. This tells the old group to give future writes to each such shard higher versions than the lost group can
+        have used. `repairs` is the controllers' record of the groups that are given up.
+        """
         change, num = self._change, self._num
         skipped = set(repairs.retired)
         for shard, source, target in self._moves:
@@ -237,8 +255,9 @@ class Attempt:
 
 
 def _at_once(moves: Sequence[Move]) -> int:
-    """Return how many of these moves may run at the same time. That is usually `MOVES_AT_ONCE`. If all shards are created
-    empty, they need no memory and no client waits, so the limit is at least the number of groups that get shards."""
+    """Return how many of these shard moves may run at the same time, usually `MOVES_AT_ONCE`. If no shard has an old
+    group, all are merely created empty, which needs no memory and makes no client wait. The result is then at least the
+    number of groups that get shards."""
     if any(move.source is not None for move in moves):
         return MOVES_AT_ONCE
     return max(MOVES_AT_ONCE, len({move.target.gid for move in moves if move.target is not None}))

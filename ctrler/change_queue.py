@@ -44,7 +44,8 @@ class QueuedChange(Generic[CallT]):
 
     @property
     def request(self) -> ChangeRequest:
-        """Return what is to be done, as the oldest call that still waits has asked for it."""
+        """Return the request that says which change to make, such as a join. A client may have sent it several times;
+        this is the copy from the oldest call that still waits for a reply."""
         return self._asked[0].request
 
     @property
@@ -62,15 +63,25 @@ class QueuedChange(Generic[CallT]):
         return request == self.request
 
     def add_repeat(self, request: ChangeRequest, call: CallT, now: float) -> CallT | None:
-        """Let one more call wait for this change. If more than `REPEATS_MAX` wait then, remove and return the oldest call,
-        which needs a reply. Otherwise return None."""
+        """Add a client's `call` that asks for this same change again, so that it gets the same reply as the earlier
+        calls. `request` is what the call asks for, and `now` is its time of arrival in seconds.
+
+        If more than `REPEATS_MAX` calls then wait, the oldest is removed and returned, and the caller must reply to it.
+        Otherwise the result is None.
+        """
         self._asked.append(_Asked(request, call))
         self.last_asked_at = now
         return self._asked.pop(0).call if len(self._asked) > REPEATS_MAX else None
 
 
 class Added(NamedTuple, Generic[CallT]):
-    """This is the result of `ChangeQueue.add`, which tells the service what it has to do for the new call."""
+    """This tells the caller of `ChangeQueue.add` what happened when it queued a client's call for a change of the
+    configuration.
+
+    If `is_new` is true, the call asked for a change that the queue did not have yet, so the caller must wake the task
+    that carries out changes. If `displaced` is not None, it is an older call for the same change that was pushed out
+    because too many were waiting. The caller must tell that call's client to ask again.
+    """
 
     is_new: bool
     """This is true if the call asked for a new change, and false if it repeated a change that the queue had already."""
@@ -95,8 +106,13 @@ class ChangeQueue(Generic[CallT]):
     # --- transitions -------------------------------------------------------------------------------------------------
 
     def add(self, request: ChangeRequest, call: CallT, now: float) -> Added[CallT]:
-        """Take a call that asks for a change. A repeat joins the change that it repeats, and any other request goes to the
-        end of the queue. Raises `QueueFull` if there is no room for a new change; a repeat is always taken."""
+        """Queue a client's `call`, which asks for the change of the configuration in `request` and arrived at the time
+        `now`. If the queue has that change already, the call waits for the same reply. Otherwise the change goes to the
+        end of the queue.
+
+        The result says whether the change is new, and names an older call that was pushed out and needs a reply, if there
+        is one. Raises `QueueFull` if there is no room for a new change; a repeated request is always taken.
+        """
         for change in self._unanswered():
             if change.is_repeated_by(request):
                 return Added(is_new=False, displaced=change.add_repeat(request, call, now))
@@ -113,20 +129,23 @@ class ChangeQueue(Generic[CallT]):
         return self._running
 
     def start_cancel(self, change: QueuedChange[CallT]) -> None:
-        """Take a waiting change out of the line, so that it never runs. Until `finish`, repeats of its request still join
-        it. This gives the service time to store the cancellation."""
+        """Begin to cancel a change that has not started, so that it never runs. The queue remembers the change until
+        `finish` is called, while the caller stores the cancellation. If a client repeats the request meanwhile, that call
+        waits for the same reply and does not queue the change again."""
         self._waiting.remove(change)
         self._being_cancelled.append(change)
 
     def finish(self, change: QueuedChange[CallT]) -> None:
-        """Forget a change that was running or being cancelled. The service must then reply to the change's calls."""
+        """Forget a change that was running or being cancelled. The caller must then reply to each client's call that
+        waits for this change (`change.calls`)."""
         if change is self._running:
             self._running = None
         else:
             self._being_cancelled.remove(change)
 
     def drop_waiting(self) -> list[QueuedChange[CallT]]:
-        """Remove and return all changes that wait for their turn. The service does this when its peer no longer leads."""
+        """Remove and return all queued changes that have not started. A controller does this when it is no longer the
+        Raft leader, and then redirects their clients."""
         dropped, self._waiting = self._waiting, []
         return dropped
 
@@ -138,8 +157,11 @@ class ChangeQueue(Generic[CallT]):
         return bool(self._waiting)
 
     def is_wanted(self, change: QueuedChange[CallT], now: float) -> bool:
-        """Return whether a client still wants this change: the last call for it is less than `WANTED_S` old, and at least
-        one of its clients is still connected."""
+        """Return whether a client still wants this change: the last call for it arrived less than `WANTED_S` seconds
+        before `now`, and at least one of its clients is still connected.
+
+        Clients repeat their request until they get a reply, so a long silence means that they have given up.
+        """
         return now - change.last_asked_at < WANTED_S and not all(map(self._is_gone, change.calls))
 
     def find_waiting(self, request_id: bytes) -> QueuedChange[CallT] | None:
@@ -151,12 +173,13 @@ class ChangeQueue(Generic[CallT]):
         return [change.request.request_id for change in self._waiting if self.is_wanted(change, now)]
 
     def knows(self, request_id: bytes) -> bool:
-        """Return whether a change with this request id waits, runs or is being cancelled."""
+        """Return whether the queue has a change of the configuration with this request id, whether it waits to start,
+        runs or is being cancelled."""
         return any(change.request.request_id == request_id for change in self._unanswered())
 
     def is_pending(self, request_id: bytes, now: float) -> bool:
-        """Return whether an outcome can still be expected for this request id: its change runs, or it is in the queue and a
-        client still wants it."""
+        """Return whether an outcome can still be expected for this request id: its change runs, or it is in the queue and
+        a connected client has asked for it shortly before the time `now`."""
         return any(
             change.request.request_id == request_id and (change is self._running or self.is_wanted(change, now))
             for change in self._unanswered()

@@ -50,8 +50,9 @@ class Cleaner:
         follow a change."""
 
     async def read_cleanup(self) -> tuple[Cleanup, int]:
-        """Read which changes are cleaned up and which tasks are left. Also returns the version of that record, for a
-        conditional write."""
+        """Read from the controllers' store how far moved shards are deleted at their old groups. Returns a `Cleanup`,
+        with the number of the last change that was processed and the commands that groups must still get. Also returns
+        the version of the stored value, for a conditional write."""
         value, version = await self._records.get(CLEANED, newest=False)
         return (Cleanup(0, frozenset()) if value is None else unpack_cleanup(value)), version
 
@@ -95,13 +96,16 @@ class Cleaner:
         }
 
     async def add_tasks(self, tasks: set[CleanupTask]) -> None:
-        """Add these tasks to the stored ones, so that the next cleanup does them."""
+        """Store these cleanup tasks in addition to the unfinished ones, so that the next call of `clean` does them. A
+        cleanup task tells a group to delete its leftover copy of a shard, or to serve a shard again whose move was
+        cancelled."""
         if tasks:
             await self.change_tasks(lambda known: known | tasks)
 
     async def change_tasks(self, change: Callable[[frozenset[CleanupTask]], frozenset[CleanupTask]]) -> None:
-        """Replace the stored tasks of the next cleanup by `change(tasks)`. If the write fails or its reply is lost,
-        `change` is called again with the tasks that are stored then."""
+        """Replace the stored set of unfinished cleanup tasks by `change(old set)`. A cleanup task tells a group to delete
+        its leftover copy of a shard, or to serve a shard again whose move was cancelled. If the write fails or its reply
+        is lost, `change` is called again with the tasks that are stored then."""
         while True:
             cleanup, version = await self.read_cleanup()
             now = cleanup._replace(tasks=change(cleanup.tasks))
@@ -109,7 +113,8 @@ class Cleaner:
                 return
 
     async def _do_tasks(self, tasks: Collection[CleanupTask]) -> set[CleanupTask]:
-        """Send each task's command to its group, and return the tasks that succeeded. After one timeout, a group's other
+        """Do these cleanup tasks, and return those that succeeded. A cleanup task tells a group to delete its leftover
+        copy of a shard, or to serve a shard again whose move was cancelled. Once a group has timed out, its remaining
         tasks are skipped."""
         room = trio.CapacityLimiter(DELETES_AT_ONCE)
         done: set[CleanupTask] = set()

@@ -75,8 +75,9 @@ def addresses_key(gid: int) -> str:
 
 
 class Cancel(IntEnum):
-    """This says whether a change of the configuration is cancelled, and by whom. A stored change can only get a higher
-    value."""
+    """This says whether a change of the configuration is cancelled, and by whom: by nobody, by a controller, by an
+    operator, or by an operator who accepts the loss of writes. The value that is stored with a change can only move
+    forward in this order."""
 
     NO = 0
     SILENCE = 1
@@ -90,8 +91,8 @@ class Cancel(IntEnum):
 
 
 class Change(NamedTuple):
-    """This is a change of the configuration as the controllers store it, in the record `next`. It has everything that
-    another controller needs to finish the change."""
+    """This is a change of the configuration as the controllers store it, under the key `next`, from the moment at which
+    it begins. It has everything that another controller needs to finish the change."""
 
     config: ShardConfig
     """This is the configuration that the change leads to. Its number is also the number of the change."""
@@ -161,14 +162,16 @@ def _config(text: Any) -> ShardConfig:
 
 
 def pack_change(change: Change) -> bytes:
-    """Encode a change of the configuration as the value of the record `next`."""
+    """Encode a change of the configuration for the controllers' store, where the latest change is kept under the key
+    `next`."""
     config, request, nonce, time_ms, installs, cancelled = change
     return dumps([FORMAT, config.to_json(), request, nonce, time_ms, sorted(installs), int(cancelled)])
 
 
 @lru_cache(maxsize=2)
 def unpack_change(value: bytes) -> Change:
-    """Decode the value of the record `next` into the change that it holds. Raises `CodecError` if it is malformed."""
+    """Decode the latest change of the configuration from the value that the controllers store under the key `next`.
+    Raises `CodecError` if it is malformed."""
     text, request, nonce, time_ms, installs, cancelled = unpack_record(value, 6)
     shards = frozenset(checked_shard(shard) for shard in array(installs))
     return Change(
@@ -250,11 +253,13 @@ def pack_addresses(addresses: dict[str, str], cluster: bytes, identity: int = 0)
 
 
 def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, str], int]:
-    """Decode the value of a record `addresses/<gid>` into the group's addresses by peer name, and its identity (0 if it has
-    none).
+    """Decode what the controllers store about a group under the key `addresses/<gid>`. Returns the group's addresses by
+    peer name, and its identity (0 if it has none). A group's identity is a random number that tells it from another group
+    that was started with the same group number.
 
-    Returns no addresses and 0 if `value` is None, or if the record was written by a cluster with another id than `cluster`,
-    as in a restored copy. With `cluster=None`, the id is not checked. Raises `CodecError` if the value is malformed.
+    Returns no addresses and 0 if `value` is None, or if the record was written by a cluster with another id than
+    `cluster`, as in a restored copy. With `cluster=None`, the id is not checked. Raises `CodecError` if the value is
+    malformed.
     """
     if value is None:
         return {}, 0
@@ -277,8 +282,8 @@ class ConfigStore(Protocol):
 
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
         """Return the value and the version of `key`. Raises `NoKey` if it does not exist, and `Unavailable` if the store
-        cannot answer. With `newest=False`, the answer may be as old as this store's previous answer, which saves asking a
-        majority."""
+        cannot answer. With `newest=False`, the store need not confirm with a Raft majority that it is up to date. The
+        read is then cheaper and may be stale, but it is never older than the previous read through this object."""
         ...
 
     async def put(self, key: str, value: bytes, version: int) -> int:
@@ -358,7 +363,8 @@ class LocalStore:
 
 
 class _Answer:
-    """This carries one result from a callback, which calls `set`, to a task, which awaits `wait`."""
+    """This lets an async task wait for one result that a callback delivers: the callback calls `set`, and the task awaits
+    `wait`."""
 
     def __init__(self) -> None:
         self._event = trio.Event()

@@ -221,11 +221,13 @@ class Controller:
         request: bytes,
         new_groups: Mapping[int, Sequence[str]] = MappingProxyType({}),
     ) -> int:
-        """Make a change from beginning to end, and return the number of the new configuration.
+        """Make a change of the configuration, such as a join, from beginning to end, and return the number of the new
+        configuration.
 
-        `make` computes the new configuration from the current one, or returns None if nothing is to change. If another
-        controller stores its change first, `make` is called again with the result of that change. `new_groups` has the
-        addresses of the groups that join; later their peers report the addresses themselves.
+        `request` is the client's random id, by which a repeated request gets the first one's outcome. `make` computes the
+        new configuration from the current one, or returns None if nothing is to change. If another controller stores its
+        change first, `make` is called again with the result of that change. `new_groups` has the addresses of the groups
+        that join; later their peers report the addresses themselves.
         """
         while True:
             state = await self.init_controller()
@@ -249,9 +251,13 @@ class Controller:
                     raise Maybe(f"change {new.num} has begun, and some controller will finish it: {error}") from error
 
     async def _post(self, state: ConfigState, new: ShardConfig, request: bytes) -> ConfigState | None:
-        """Begin the change to the configuration `new`: check the groups that join, and store the change in the record
-        `next`. Returns the state with this change, or None if another change was stored since `state` was read. Raises
-        `Refused` if the change is not possible."""
+        """Begin the change to the configuration `new`: check the groups that join, and store the change so that any
+        controller can finish it. `state` is what was last read from the controllers' store, and `request` is the id of
+        the client's request.
+
+        Returns `state` with this change added, or None if another change was stored since `state` was read. Raises
+        `Refused` if the change is not possible.
+        """
         current = state.current
         assert new.num == current.num + 1, f"from {current.num} to {new.num}"
         try:
@@ -262,9 +268,13 @@ class Controller:
         return await self._put_next(state, Change(new, request))
 
     async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
-        """Write `change` to the record `next`, if that record is still as `state` has it. Returns the state with this
-        change, or None if the change was not stored. If the reply to the write is lost, the nonce in the record shows whose
-        change it is."""
+        """Store `change` as the running change of the configuration, under the key `next`. The write succeeds only if
+        nobody has written that key since `state` was read from the store. Returns `state` with this change added, or None
+        if the change was not stored.
+
+        The stored value includes bytes that are unique to this write. If the reply is lost, the key is read again, and
+        those bytes show whether the write took effect.
+        """
         for gid in sorted(change.config.groups.keys() - state.current.groups.keys()):
             await self.directory.forget_identity(gid)
         self._posts += 1
@@ -293,9 +303,12 @@ class Controller:
         return state
 
     async def _finish(self, state: ConfigState) -> ChangeOutcome:
-        """Carry out the change in `state` until it has ended, and return its outcome. This makes a new attempt whenever the
-        change is cancelled or a group gets new addresses. It also returns the outcome if another controller finishes the
-        change."""
+        """Carry out the stored change of the configuration until it has ended, and return its outcome. `state` is what
+        was read from the controllers' store, and includes that change.
+
+        If the change is cancelled or a group gets new addresses, the store is read again and the work goes on from there.
+        If another controller finishes the change first, its outcome is returned all the same.
+        """
         change = state.change  # another controller may have finished it already
         assert change is not None, "no change was posted"
         num = change.config.num
@@ -350,8 +363,9 @@ class Controller:
         return [Move(s, groups.get(old.shards[s]), groups.get(new.shards[s])) for s in moving]
 
     async def _move_shards(self, attempt: Attempt, old: ShardConfig, change: Change) -> set[int]:
-        """Move the shards in the way that fits the change, which may be cancelled, a repair, the cluster's first change, or
-        a usual one. Returns the shards that stay at their old groups."""
+        """Call the method of `attempt` that moves the shards for this kind of `change`: a cancelled change, a repair
+        after a disaster, the cluster's first configuration, or an ordinary join, leave or move. `old` is the
+        configuration before the change. Returns the shards that stay at their old groups."""
         if change.cancelled:
             return await attempt.cancelled(self.repairs())
         if self.repairs().of(change.config.num) is not None:
@@ -394,9 +408,10 @@ class Controller:
     # --- what is checked before a post --------------------------------------------------------------------------------
 
     async def _plan(self, make: Callable[[ShardConfig], ShardConfig | None], old: ShardConfig) -> ShardConfig | None:
-        """Compute the next configuration as `make(old)`, and check that the change is allowed. Returns None if `make` does,
-        which means that nothing is to change. Raises `Refused` if the change is invalid, needs a lost group, would leave
-        keys without an owner, or must wait for a rebuild or a restore."""
+        """Compute the next configuration as `make(old)`, and check that the change is allowed. Returns None if `make`
+        does, which means that nothing is to change. Raises `Refused` if the change is invalid, needs a lost group, would
+        leave keys without an owner, or would be a first configuration while the cluster's earlier data still has to be
+        brought back by `shardkv ctrl rebuild` or `shardkv restore`."""
         if not old.num and (pending := await self.pending_rebuild_or_restore()):
             raise Refused(PENDING_WORK_TEXT[pending])
         try:
@@ -422,18 +437,21 @@ class Controller:
                 raise Refused(f"group {gid} cannot leave: it is the last one, and holds keys")
 
     async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:
-        """Do the last steps before a join, a leave or a move is stored. For the cluster's first change, raise `Refused` if
-        a group holds shards of an earlier configuration. Also remove the entry of a rebuild or a recovery that was noted
-        but never began, because this change could get its number."""
+        """Make the last preparations before an ordinary change from the configuration `old` to `new` is stored. For the
+        cluster's first change, raise `Refused` if a group holds shards of an earlier configuration.
+
+        Repairs after a disaster are entered in a stored list before they begin. If such a repair never began, its entry
+        is removed here. Otherwise the new change could get the same number, and be mistaken for that repair.
+        """
         if not old.num and self._used_groups is not None:
             await require_unused_groups(new, await self.directory.groups(new), self._used_groups)
         if self.repairs().until(old.num) != self.repairs():
             await self.change_repairs(lambda repairs: repairs.until(old.num))
 
     async def _admit(self, gid: int) -> None:
-        """Check a group that is about to join. Raises `Refused` if only servers of another group answer at its addresses,
-        or if it cannot run at the cluster's feature level. A group that does not answer may join, and its shards then wait
-        for it."""
+        """Check a group that is about to join. Raises `Refused` if the only servers that answer at its addresses belong
+        to another group, or if it cannot run at the cluster's feature level (the version of the rules by which peers
+        apply their logs). A group that does not answer may join, and its shards then wait for it."""
         group = await self.directory.group(gid)
         attempt_s = CONFIRM_GROUP_S / max(1, len(group.addresses))
         try:
@@ -491,9 +509,12 @@ class Controller:
         return Status(num, following, cleanup.num, steps, trouble, cancelled, left, copies, self._progress.fallbacks)
 
     async def pending_rebuild_or_restore(self) -> str:
-        """Return "rebuild" or "restore" if these controllers have no configuration and must get it in that way, because the
-        cluster has had data before. Return "" if they have a configuration, or if the cluster is new and may begin with a
-        join."""
+        """Return how these controllers must get their first configuration, if the cluster has had data before.
+
+        "rebuild" means that they must reconstruct it from the shards that the groups hold. "restore" means that the
+        restore of a backup must be finished. "" means that they have a configuration already, or that the cluster is new
+        and may begin with a join.
+        """
         if (await self.records.current(newest=False))[0].num:
             return ""
         return pending_work(self._renewed, self.repairs().epoch, (await self.records.get(RESTORING, newest=False))[0])
@@ -501,8 +522,9 @@ class Controller:
     # --- cancels ------------------------------------------------------------------------------------------------------
 
     async def cancel(self, wanted: Cancel = Cancel.YES, *, num: int | None = None) -> int:
-        """Mark the running change as cancelled in the store, and return its number. With `num`, do so only if the running
-        change has that number. `wanted` says who cancels, and whether writes may be lost.
+        """Mark the running change of the configuration as cancelled in the store, and return its number. With `num`, do
+        so only if the running change has that number. `wanted` says whether an operator or a controller cancels. With
+        `Cancel.ACCEPT_LOSS`, a shard returns to its old group even if its unreachable new group may have accepted writes.
 
         This does not wait: the controller that carries out the change then ends it, and `shardkv.ctrler.moves` says where
         each shard stays. Raises `NotRunning` if no such change runs.
@@ -525,9 +547,12 @@ class Controller:
         await self.cancel(Cancel.SILENCE, num=num)
 
     async def cancel_if_it_needs(self, state: ConfigState, gids: Collection[int]) -> bool:
-        """Cancel the change that runs in `state` if it depends on one of the groups `gids`: such a group joins, gets a
-        shard or has to hand one over. Returns True if the change depends on one of them, and False if it does not or no
-        change runs."""
+        """Cancel the running change of the configuration if it depends on one of the groups `gids`: such a group joins,
+        gets a shard or has to hand one over. Returns True if the change depends on one of them, and False if it does not
+        or no change runs.
+
+        `state` is what was last read from the controllers' store, and says which change runs.
+        """
         if (change := state.running) is None:
             return False
         old, new = state.current, change.config
@@ -546,15 +571,21 @@ class Controller:
     async def repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int] = frozenset()
     ) -> int:
-        """Store a rebuild or a recovery as a change to `config`, and carry it out. Returns the number of the new
-        configuration. This is `post_repair` followed by `finish_repair`, which describe the arguments and errors."""
+        """Repair the cluster after the loss of groups or of the controllers' data, by storing and carrying out a change
+        to `config`. Returns the number of the new configuration.
+
+        `repair` describes the repair for the history, and `request` is the id of the client's request. The call waits
+        until the operator's program has sent the shards in `copied` to their new groups. Raises `Maybe` if another change
+        came first, and `Refused` if this one is cancelled.
+        """
         return await self.finish_repair(await self.post_repair(repair, config, request, copied))
 
     async def post_repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int]
     ) -> ConfigState:
-        """Begin a rebuild or a recovery: add `repair` to the stored list of repairs, and store the change to `config`.
-        Returns the new state, for `finish_repair`.
+        """Begin to repair the cluster after the loss of groups or of the controllers' data. This adds the description
+        `repair` to the stored list of repairs, and stores a change to the configuration `config` with the request id
+        `request`. Returns the stored state with that change, which the caller passes to `finish_repair`.
 
         The change will wait until the operator's program has installed the shards in `copied`. All other shards must
         already be where `config` puts them. Raises `Maybe` if another change came first.
@@ -569,8 +600,9 @@ class Controller:
         return posted
 
     async def finish_repair(self, posted: ConfigState) -> int:
-        """Carry out the rebuild or recovery that `post_repair` has stored, and whose result is `posted`. Returns the number
-        of the new configuration. Raises `Refused` if the change is cancelled."""
+        """Carry out a change that repairs the cluster after the loss of groups or of the controllers' data. `post_repair`
+        must have stored the change, and `posted` is what that call returned. Returns the number of the new configuration.
+        Raises `Refused` if the change is cancelled."""
         return num_of(await self._finish(posted))
 
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
@@ -579,11 +611,12 @@ class Controller:
         await self.records.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
 
     async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
-        """Cancel the running change and raise `ChangeOutdated` if the change depends on a retired group, one that is given
-        up forever.
+        """Cancel the running `change` and raise `ChangeOutdated` if the change depends on a retired group. A retired
+        group is a lost group that was given up forever. `state` is what was last read from the controllers' store.
 
-        Retiring a group cancels such a change, too. But it finds nothing to cancel if it comes after the change was checked
-        and before it was stored. A rebuild is exempt: it waits for no group, and may assign shards to a lost one.
+        Retiring a group normally cancels such a change itself. This check covers a group that was retired after the
+        change was planned, but before it was stored. A change that rebuilds the controllers' lost configuration is
+        exempt: it waits for no group, and may assign shards to a lost one.
         """
         repairs = self.repairs()
         repair = repairs.of(change.config.num)

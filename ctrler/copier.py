@@ -31,8 +31,12 @@ returns None if the group cannot tell."""
 
 
 class Copier:
-    """The copier runs the shard copies of one change, and applies the limits that they share. `page_bytes` is the most that
-    one call copies. `status_of(group, shard)` tells how large a shard is; it is None if no clients use the old groups."""
+    """The copier copies the shards of one change of the configuration from their old groups to their new ones. It limits
+    how fast the copies run together, and how many bytes of shards are out of service at a time.
+
+    `page_bytes` is the most that one call copies. `status_of(group, shard)` tells how large a shard is. Pass None for it
+    if no clients use the old groups, so that sizes do not matter.
+    """
 
     def __init__(self, page_bytes: int, status_of: StatusOf | None) -> None:
         self._status_of = status_of
@@ -45,7 +49,8 @@ class Copier:
         shards that are still served, so that a frozen shard never pauses because of another shard's pages."""
 
     async def run(self, copy: CopyProgress, calls: MoveCalls) -> None:
-        """Copy one shard: do each action that `copy` asks for, until the new group serves the shard. Errors of `calls` pass
+        """Copy one shard from its old group to its new one, and return when the new group serves it. `copy` is a state
+        machine that says which step comes next, and `calls` makes the network calls for each step. Errors of `calls` pass
         through."""
         with ExitStack() as room:
             while copy.action is not Action.DONE:
@@ -85,8 +90,13 @@ class Copier:
                 assert_never(copy.action)
 
     async def _reserve(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
-        """Wait until the shard's two groups may freeze this many more bytes, and reserve that amount until `room` is
-        closed. Reports to `copy` whether the reservation succeeded or the wait timed out."""
+        """Wait until a moving shard may be frozen, and reserve its bytes at its old and new group until `room` is closed.
+        To freeze a shard means that its old group stops serving it, so its clients wait until it has moved. To keep that
+        wait short, each group may send or receive only a limited number of frozen bytes at a time.
+
+        `copy` is the state machine of the shard's copy, and is told whether the reservation succeeded or timed out.
+        `calls` knows the two groups.
+        """
         calls.waits_for_no_group()
         gids, size = (calls.source.gid, calls.target.gid), copy.room_bytes
         waits = copy.waits_for_room and not self._limit.has_room(gids, size)
@@ -100,8 +110,9 @@ class Copier:
         copy.reserved(waited=waits)
 
     async def _copy_pages(self, copy: CopyProgress, calls: MoveCalls) -> None:
-        """Copy one or more pages of the shard from its old group to its new one, until `copy` says that the current action
-        is over. The next page is read while the previous one is being sent."""
+        """Copy one or more pages of the shard from its old group to its new one, until `copy`, the state machine of this
+        shard's copy, says to stop. A page is the part of a moving shard that one call copies. `calls` makes the network
+        calls. The next page is read while the previous one is being sent."""
         pages, taken = trio.open_memory_channel[tuple[ShardPage, float]](0)
         both = trio.CancelScope()
 
@@ -147,8 +158,13 @@ class Copier:
             copy.page_sent(page, reply.position, reply.staged, self._page.size_bytes)
 
     async def _throttle(self, copy: CopyProgress, calls: MoveCalls) -> Throttle | None:
-        """Wait until the shard's next page may be sent, so that the copy leaves time for clients and for frozen shards.
-        Returns the throttle to which the caller must report that page, or None if the page is not throttled."""
+        """Wait before the next page of a shard's copy is sent, so that busy groups have time for their clients and for
+        more urgent copies. A page is the part of a moving shard that one call copies. `copy` tracks this shard's copy,
+        and `calls` knows its two groups.
+
+        Returns the `Throttle` that paces this copy, or None if the page is not paced. If a group then says that it is
+        busy, the caller reports the sent page to that throttle, which delays the next one.
+        """
         if copy.action is Action.COPY_LIVE:
             calls.waits_for_no_group()
             if copy.is_throttled:
@@ -163,8 +179,9 @@ class Copier:
 
 
 def _target_is_at(copy: CopyProgress, position: bytes | None) -> None:
-    """Tell `copy` what the new group has replied: the position at which the copy continues, or None if it already serves
-    the shard."""
+    """Pass a reply of a moving shard's new group on to `copy`, the state machine that tracks the shard's copy. `position`
+    marks how much of the shard the group has received. None means that the group already serves the shard, which ends the
+    copy."""
     if position is None:
         copy.installed()
     else:

@@ -209,8 +209,9 @@ class CopyProgress:
     # --- the events of the table -------------------------------------------------------------------------------------
 
     def probed(self, position: bytes) -> None:
-        """Report that the shard's new group has named the `position` at which the copy continues, and choose the next
-        action."""
+        """Record how much of the moving shard its new group has received already, and set `action` to the next step of
+        the copy. `position` is the group's marker for the place at which the copy continues; it is empty if nothing has
+        arrived."""
         self._ends(Action.PROBE, Action.RECHECK, Action.INSTALL, Action.RESTART)
         self.position = position
         if self.action is Action.PROBE and self._has_clients:
@@ -221,9 +222,12 @@ class CopyProgress:
             self.action = self._next_frozen()
 
     def measured(self, status: ShardStatus | None, now: float) -> None:
-        """Report the shard's size and state, as its old group has described them. If `status` is None, the shard counts as
-        large. A large shard is next copied while it is served, if that is possible; otherwise it waits for its turn to be
-        frozen."""
+        """Record the size and state of the moving shard, as its old group has reported them, and set `action` to the next
+        step. If `status` is None, the shard counts as large. `now` is the time in seconds.
+
+        If possible, a large shard is next copied while clients still use it. Any other shard next waits for permission to
+        be frozen, which takes it out of service for its copy.
+        """
         self._ends(Action.MEASURE)
         self.phase, self.size = Phase.WAITING, FROZEN_BYTES if status is None else status.size
         self._found_frozen = status is not None and status.state == "frozen"
@@ -232,8 +236,12 @@ class CopyProgress:
         self.action = self._next_live(now) if live else Action.RESERVE
 
     def noted(self, rows: int, size: int, now: float) -> None:
-        """Report that the shard's old group now tracks which keys change, and that the shard has `rows` keys and `size`
-        bytes. Next the shard is copied while it is served, unless it turns out to fit into one page."""
+        """Record that the moving shard's old group now tracks which keys change, so that those can be sent again during
+        the copy. The shard has `rows` keys and `size` bytes, and `now` is the time in seconds.
+
+        The next step (`action`) is to copy the shard while clients still use it. That step is skipped if nothing is
+        copied yet and the whole shard fits into one call.
+        """
         self._ends(Action.NOTE)
         self.size, self._note_at = size, now + NOTE_EVERY_S
         if not self.position and fits_a_page(rows, size, self._page_bytes):
@@ -245,8 +253,10 @@ class CopyProgress:
         self.action = Action.COPY_LIVE
 
     def pages_ended(self, now: float) -> None:
-        """Report that a run of pages has ended, and choose the next action. A run ends when the last page that was read is
-        sent, or when the shard's new group replies with another position than expected."""
+        """Record that the caller has stopped sending pages for now, and set `action` to the next step of the copy. A page
+        is the part of a moving shard that one call copies. The caller stops when it has sent all pages that it read for
+        this step, or when the shard's new group asks to continue at another place than expected. `now` is the time in
+        seconds."""
         self._ends(Action.COPY_LIVE, Action.CATCH_UP, Action.COPY_FROZEN)
         if self.action is Action.COPY_FROZEN:
             self.action = self._next_frozen()
@@ -256,16 +266,26 @@ class CopyProgress:
             self.action = self._next_live(now)
 
     def no_room(self, now: float) -> None:
-        """Report that the shard has waited `room_timeout_s` for its turn to be frozen, and has not got it. The copy goes
-        back to sending the writes that came meanwhile. Its count of sent bytes is lowered, so that these extra pages do not
-        make it give up and freeze the shard early."""
+        """Record that the moving shard got no permission to be frozen within `room_timeout_s` seconds. To freeze a shard
+        means that its old group stops serving it, so its clients wait until it has moved. Only a limited number of bytes
+        may be frozen at a time.
+
+        The copy goes back to sending the writes that clients made meanwhile. A copy that has sent too many bytes gives up
+        on keeping the shard in service, so its count is lowered here to allow for these extra writes. `now` is the time
+        in seconds.
+        """
         self._ends(Action.RESERVE)
         self._sent, self._caught_up = min(self._sent, self._planned), False
         self.action = self._next_live(now)
 
     def reserved(self, *, waited: bool) -> None:
-        """Report that the limit on frozen bytes now allows this shard to be frozen, and choose the next action. `waited`
-        says whether the shard had to wait for that; its new group is then contacted once more before the freeze."""
+        """Record that the moving shard may now be frozen, and set `action` to the next step of the copy. To freeze a
+        shard means that its old group stops serving it, so its clients wait until it has moved. To keep that wait short,
+        each group may send or receive only a limited number of frozen bytes at a time.
+
+        `waited` says whether the shard had to wait for other shards. If so, its new group is contacted once more before
+        the freeze, in case it has gone down meanwhile.
+        """
         self._ends(Action.RESERVE)
         if self._caught_up and is_live_position(self.position):
             self.action, self._caught_up = Action.CATCH_UP, False
@@ -273,8 +293,9 @@ class CopyProgress:
             self.action = Action.RECHECK if waited else Action.FREEZE
 
     def frozen(self, summary: Summary) -> None:
-        """Report that the shard's old group has stopped serving it, and has replied with this `summary` of its contents.
-        Next the remaining pages are copied, or the shard is installed if there are none."""
+        """Record that the moving shard's old group has stopped serving it. `summary` is that group's description of the
+        final contents, against which the new group will check its copy. The next step (`action`) is to copy what the new
+        group still lacks, or else to tell that group to serve the shard."""
         self._ends(Action.FREEZE)
         if not self.position and summary.size > FROZEN_BYTES and self._can_be_live:
             self._fall_back("it was frozen before its copy began")
@@ -315,19 +336,31 @@ class CopyProgress:
     # --- the events of one page --------------------------------------------------------------------------------------
 
     def page_read(self, page: ShardPage) -> None:
-        """Report that a page was read from the shard's old group, which decides whether the next page begins with rows or
-        patches. The previous page may still be on its way to the new group."""
+        """Record that a page was read from the shard's old group, in order to choose what the next page begins with. A
+        page is the part of a moving shard that one call copies.
+
+        While clients write, a page can hold both keys that were not sent yet and patches, which send changed keys again.
+        If this page had only patches, the next one begins with unsent keys, so that both kinds make progress.
+        """
         if page.patches is not None and page is not START_AGAIN:
             self.rows_first = not page.entries
 
     def page_waited(self) -> None:
-        """Report that the next page had to wait long because another shard was frozen. That delay says nothing about the
-        speed of this copy, so the page hardly counts towards the limit at which the copy gives up and freezes its shard."""
+        """Record that the next page of this shard's copy was held back for long, to let a more urgent shard go first. A
+        page is the part of a moving shard that one call copies.
+
+        A copy that has sent too many bytes without catching up with the clients' writes takes its shard out of service.
+        This delay is not the copy's fault, so the next page counts as only one byte towards that limit.
+        """
         self._held_up = True
 
     def page_sent(self, page: ShardPage, position: bytes, staged: int | None, full_bytes: int) -> None:
-        """Report that `page` was sent, and that the shard's new group is now at `position`. `staged` is the number of bytes
-        that the group has received so far, or None if it did not say. `full_bytes` is the current size of a full page."""
+        """Record that one `page` was sent to the shard's new group. A page is the part of a moving shard that one call
+        copies.
+
+        `position` is the group's marker for the place at which the copy continues. `staged` is the number of bytes that
+        the group has received so far, or None if it did not say. `full_bytes` is the present limit on the size of a page.
+        """
         taken = position == page.last  # the target has this page, perhaps from a try whose reply was lost
         self.position = position
         if staged is not None:
@@ -361,8 +394,9 @@ class CopyProgress:
     # --- how to do an action -----------------------------------------------------------------------------------------
 
     def reads_on(self, page: ShardPage, count: int, asked_at: float) -> bool:
-        """Return whether the current action should read another page after `page`. `count` is the number of pages that the
-        action has read so far, and `asked_at` is the time at which `page` was requested."""
+        """Return whether the caller should read another page from the shard's old group after `page`, or end the current
+        step of the copy. A page is the part of a moving shard that one call copies. `count` is the number of pages that
+        this step has read so far, and `asked_at` is the time in seconds at which `page` was requested."""
         if self.action is Action.COPY_FROZEN:
             return page.more
         if self.action is Action.CATCH_UP and count >= URGENT_PAGES:
@@ -376,34 +410,40 @@ class CopyProgress:
 
     @property
     def is_throttled(self) -> bool:
-        """Return whether the copy of a served shard should pause between pages, to leave half of a busy group's time to
-        clients. It stops pausing once it has sent the shard's initial size or had to start again, because it must then
-        catch up."""
+        """Return whether the copy of a shard that clients still use should pause between pages, to leave half of a busy
+        group's time to clients. It stops pausing once it has sent the shard's initial size or had to start again, because
+        it must then catch up with the clients' writes."""
         return self._sent < self._planned and not self._losses
 
     @property
     def room_bytes(self) -> int:
-        """Return how many bytes to reserve in the limit on frozen bytes before this shard is frozen. That is the shard's
-        size, or less if most of it is copied already."""
+        """Return how many bytes to reserve before this moving shard is frozen: its size, or less if most of it is copied
+        already. To freeze a shard means that its old group stops serving it, so its clients wait until it has moved. To
+        keep that wait short, each group may send or receive only a limited number of frozen bytes at a time."""
         return min(self.size, LAST_PAGE_BYTES) if self._caught_up else self.size
 
     @property
     def room_timeout_s(self) -> float:
-        """Return how many seconds the shard may wait for its turn to be frozen. A copy that has caught up waits only
-        briefly, and then sends the new writes, or the old group's list of changed keys would overflow. Any other copy waits
-        without limit."""
+        """Return how many seconds this moving shard may wait for permission to be frozen (taken out of service), which
+        only a limited number of bytes get at a time.
+
+        If the shard was copied while in use and the copy is up to date, the wait is short. The copy must then send the
+        latest writes, or the old group's list of changed keys would overflow. Any other copy waits without limit.
+        """
         return NOTE_EVERY_S if self._caught_up else inf
 
     @property
     def waits_for_room(self) -> bool:
-        """Return whether the shard must respect the limit on frozen bytes. A shard that another controller has already
-        frozen goes ahead at once, because its clients are waiting."""
+        """Return whether this moving shard needs permission before it is frozen. To freeze a shard means that its old
+        group stops serving it, so its clients wait until it has moved. To keep that wait short, each group may send or
+        receive only a limited number of frozen bytes at a time. A shard that another controller has already frozen needs
+        no permission, because waiting would only delay its clients."""
         return not (self._found_frozen or is_frozen_position(self.position))
 
     @property
     def holds_room(self) -> bool:
-        """Return whether the shard still needs its reservation in the limit on frozen bytes. It does from just before its
-        freeze until its new group serves it."""
+        """Return whether this moving shard still counts towards the limit on how many bytes may be frozen (out of service
+        for a move) at a time. It counts from just before its old group stops serving it until its new group serves it."""
         return self.action in (Action.CATCH_UP, Action.RECHECK, Action.FREEZE) or self.phase is Phase.FROZEN
 
     @property
@@ -417,8 +457,9 @@ class CopyProgress:
 
 
 def bytes_of(page: ShardPage) -> int:
-    """Return the size in bytes of one page of a shard's copy: its rows, plus its patches for keys that changed after they
-    were sent."""
+    """Return the size in bytes of one page. A page is the part of a moving shard that one call copies. The size covers
+    the keys and values that are sent for the first time, and the patches that send keys again which changed during the
+    copy."""
     return len(page.entries) + len(page.patches or b"")
 
 

@@ -51,9 +51,9 @@ def _merged(known: Mapping[str, str], reported: Mapping[str, str], removed: Call
     """Return a group's addresses, by peer name, after the `reported` ones are added to the `known` ones. A known peer is
     dropped if `removed(its number)` is true.
 
-    The command that freezes a shard carries these addresses, and takes at most `MAX_SERVERS`. If there are more, some
-    belong to removed peers. So the unreported peers with the lowest numbers are dropped, until the group's leader reports
-    its members.
+    The result has at most `MAX_SERVERS` entries, because the command that moves a shard to this group cannot carry more
+    addresses. If there are more, some belong to removed peers. So the unreported peers with the lowest numbers are
+    dropped, until the group's leader reports its members.
     """
     numbers = {name: (split_name(name) or (0, -1))[1] for name in known if name not in reported}
     others = sorted((name for name, peer in numbers.items() if peer < 0 or not removed(peer)), key=numbers.__getitem__)
@@ -63,7 +63,12 @@ def _merged(known: Mapping[str, str], reported: Mapping[str, str], removed: Call
 class GroupDirectory:
     """The directory stores the addresses and the identity of each group, and makes the clients with which the controller
     calls the groups. An identity is a random number that tells a group from another one with the same group number.
-    `Controller` describes the arguments."""
+
+    `records` is the controllers' store, and `group_of(gid, addresses)` makes a plain client. `nonce` is random bytes from
+    which new identities are derived, and `cluster` is the cluster's id. `level()` returns the cluster's feature level,
+    which says whether identities are in use. `repairs()` returns what is stored about disasters, such as the groups that
+    were given up.
+    """
 
     def __init__(
         self,
@@ -90,14 +95,21 @@ class GroupDirectory:
         return (await self._read_group(gid))[0]
 
     async def _read_group(self, gid: int, *, newest: bool = False) -> tuple[dict[str, str], int, int]:
-        """Read the record of the group `gid`. Returns its addresses by peer name, its identity (0 if it has none), and the
-        version of the record."""
+        """Read what the controllers have stored about the group `gid`. Returns its addresses by peer name, its identity
+        (0 if it has none), and the version of the stored value, for a conditional write. A group's identity is a random
+        number that tells it from another group that was started with the same group number. Unless `newest` is true, the
+        read is cheap but may be slightly stale."""
         value, version = await self._records.get(addresses_key(gid), newest=newest)
         return *unpack_group(value, self._cluster), version
 
     async def group(self, gid: int) -> ShardGroup:
-        """Return a client of the group `gid`, at its stored addresses. The client adds the controllers' epoch and the
-        group's identity to the commands that need them. A group that was given up gets a stand-in, which sends nothing."""
+        """Return a client of the group `gid`, at its stored addresses. A group that was given up forever gets a stand-in,
+        which sends nothing.
+
+        The client adds two numbers to the commands that need them. The controllers' generation number (epoch) lets the
+        group refuse controllers that were replaced. The group's random identity lets another group with the same `gid`
+        see that a command is not meant for it.
+        """
         addresses, identity, _ = await self._read_group(gid)
         group, repairs = self.group_at(gid, tuple(addresses.values())), self._repairs()
         if gid in repairs.retired:
@@ -107,8 +119,9 @@ class GroupDirectory:
         return GroupWithIdentity(group, repairs.epoch, identity, partial(self.identify, gid))
 
     def group_at(self, gid: int, addresses: tuple[str, ...]) -> ShardGroup:
-        """Return a plain client of the group `gid` at these addresses, which sends commands unchanged, without an epoch or
-        an identity. If there are no addresses, all its calls time out."""
+        """Return a plain client of the group `gid` at these addresses. Unlike the client from `group`, it sends commands
+        unchanged, without the numbers by which a group detects outdated controllers and commands for another group. If
+        there are no addresses, all its calls time out."""
         return self._group_of(gid, addresses) if addresses else UnreachableGroup(gid)
 
     async def groups(self, config: ShardConfig) -> list[ShardGroup]:
@@ -135,17 +148,20 @@ class GroupDirectory:
                 return identity
 
     async def groups_without_identity(self) -> list[int]:
-        """Return the numbers of the groups in the current configuration for which no identity is stored yet. Lost groups
-        are left out. The list is empty if the cluster's feature level is too low for identities."""
+        """Return the numbers of the groups in the current configuration for which no identity is stored yet. A group's
+        identity is a random number that tells it from another group that was started with the same group number. Lost
+        groups are left out. The list is empty if the cluster has not been upgraded to a feature level that has
+        identities."""
         if self._level() < features.IDENTITIES:
             return []
         members = (await self._records.current(newest=False))[0].groups.keys() - self._repairs().lost
         return [gid for gid in sorted(members) if not (await self._read_group(gid))[1]]
 
     async def forget_identity(self, gid: int) -> None:
-        """Remove the identity that is stored for the number `gid`, before a group joins with that number. The identity
-        belongs to an earlier group that has left, and would lock out the new one. Nothing changes if `gid` is a member
-        already."""
+        """Remove the identity that is stored for the number `gid`, before a group joins with that number. A group's
+        identity is a random number that tells it from another group that was started with the same group number. The
+        stored one belongs to an earlier group that has left, and would lock out the new one. Nothing changes if `gid` is
+        in the configuration already."""
         while self._level() >= features.IDENTITIES:
             addresses, identity, version = await self._read_group(gid)
             if (
@@ -160,8 +176,9 @@ class GroupDirectory:
         return await self._records.try_put(addresses_key(gid), value, version) is not None
 
     async def store_join_addresses(self, gid: int, addresses: Sequence[str]) -> None:
-        """Store the addresses that a join gives for the group `gid`. If the group's peers have already reported all these
-        addresses, their report is kept. Call this inside `lock_addresses`."""
+        """Store the addresses that an operator has given for the group `gid` in a request to add it to the cluster. If
+        the group's peers have already reported all these addresses themselves, the reported peer names are kept. Call
+        this inside `lock_addresses`, so that no report is stored in between."""
         # The names that peers have reported are better than those made up here, because members may have come and gone.
         # But if those peers are at other addresses, they may belong to another group with this number.
         known, identity, _ = await self._read_group(gid)
@@ -172,9 +189,14 @@ class GroupDirectory:
             await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
 
     async def _forget_other_groups_peers(self, gid: int, known: Mapping[str, str], named: Sequence[str]) -> None:
-        """Forget the `known` peers that belong to another group than the peers at the addresses that a join has `named`.
-        While a group number was unused, peers of two groups may have reported under it. Their identities tell them apart,
-        and a peer that does not answer is kept."""
+        """Remove the stored addresses of peers that do not belong to the group which is joining under the number `gid`.
+        While that number was unused, peers of two different groups may have reported their addresses under it.
+
+        `known` is the stored {peer name: address}, and `named` are the addresses in the request to join. Each known peer
+        is asked for its group's identity, a random number that differs between the two groups. A peer is removed if its
+        answer matches that of no named peer. Peers that do not answer are kept, and nothing is removed if no named peer
+        has an identity.
+        """
         shown = await identities_of({at: self.group_at(gid, (at,)) for at in known.values()})
         own = {shown[at] for at in named if shown.get(at)}  # a peer without an identity may merely lag
         kept = {name: at for name, at in known.items() if at in named or at not in shown or shown[at] in own}
@@ -189,19 +211,24 @@ class GroupDirectory:
         newest: bool = True,
         removed: Callable[[int], bool] = lambda peer: False,
     ) -> None:
-        """Store the reported addresses of some of a group's peers, {peer name: address}. Forget each other peer for whose
-        number `removed` returns true. With `newest=False`, the report is compared with a record that may be slightly old.
+        """Update the stored addresses of the group `gid` with `addresses`, {peer name: address}, which some of its peers
+        have reported. A stored peer that is not in the report is forgotten if `removed(its peer number)` is true.
 
-        Raises `Refused` if the group is a member and none of the reported peers shows its stored identity, because they may
-        belong to another group with the same number.
+        The stored addresses are read first, and nothing is written if the report changes nothing. With `newest=False`
+        that read is cheaper, but may be slightly stale.
+
+        Another group may have been started with the same number by mistake, so the controllers store a random number for
+        each group, its identity. If the group is in the configuration and has an identity, the reported peers are asked
+        for theirs before a write. Raises `Refused` if none of them answers with the stored one.
         """
         async with self.lock_addresses(gid):
             await self._report(gid, addresses, newest, removed)
 
     @asynccontextmanager
     async def lock_addresses(self, *gids: int) -> AsyncIterator[None]:
-        """Keep this controller's other tasks from storing addresses of these groups during the `async with` block. A join
-        uses this, so that no report replaces its addresses before its change is stored."""
+        """Keep this controller's other tasks from storing addresses of these groups during the `async with` block. A
+        request to add groups uses this, so that no peer's report replaces the addresses in that request before the change
+        of the configuration is stored."""
         while not self._locked.isdisjoint(gids):
             await trio.sleep(0.01)
         self._locked.update(gids)

@@ -55,20 +55,27 @@ remainder when divided by 2**32. Other incarnations are random, so only one in f
 
 
 def renewed_incarnation(least: int) -> int:
-    """Return the smallest incarnation (disk generation number) from `least` on that marks a controller as created by
-    `shardkv ctrl renew`. Such a controller waits for a rebuild, and makes no first configuration."""
+    """Return the smallest incarnation, not below `least`, that marks a controller as created by `shardkv ctrl renew`. An
+    incarnation is the generation number of a peer's disk, and the mark is a fixed value in its low 32 bits.
+
+    That command replaces controllers whose data is lost. The mark tells the new ones that the cluster is not new, so they
+    wait for `shardkv ctrl rebuild` and do not create empty shards.
+    """
     return least + (_RENEWED - least) % _STEP
 
 
 def is_renewed(incarnation: int) -> bool:
     """Return whether this incarnation (disk generation number) marks a controller that `shardkv ctrl renew` created, to
-    replace lost ones."""
+    replace lost ones.
+
+    The mark is a fixed value in the number's low 32 bits.
+    """
     return incarnation % _STEP == _RENEWED
 
 
 def pack_restoring(source: str, gids: Collection[int]) -> bytes:
-    """Encode the record `restoring`, which says that a restore has begun. `source` names the backup, and `gids` are the
-    groups that get its shards."""
+    """Encode the value that the controllers store under the key `restoring`, to remember that the restore of a backup has
+    begun. `source` names the backup, and `gids` are the groups that get its shards."""
     return dumps([FORMAT, source, sorted(gids)])
 
 
@@ -84,8 +91,10 @@ def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
 def pending_work(renewed: bool, epoch: int, restoring: bytes | None) -> str:
     """Return what controllers without a configuration must wait for, instead of making a first one.
 
-    That is "restore" if the record `restoring` exists. It is "rebuild" if `shardkv ctrl renew` created them (`renewed`), or
-    if a rebuild has begun and raised their `epoch` above 0. Otherwise the cluster is new, and the result is "".
+    The result is "restore" if the restore of a backup has begun. `restoring` is the stored value that says so, or None if
+    there is none. The result is "rebuild" if they must reconstruct a lost configuration from the groups' shards. That is
+    so if `shardkv ctrl renew` created them (`renewed`), or if a rebuild has begun and raised their generation number
+    (`epoch`) above 0. Otherwise the cluster is new, and the result is "".
     """
     return "restore" if restoring is not None else "rebuild" if renewed or epoch else ""
 
@@ -95,11 +104,13 @@ def _held(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:
 
 
 def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], num: int) -> bool:
-    """Return whether a group's shards, `rows`, show that it belonged to another configuration than the first one that is
-    planned now. That one has the number `num`, and gives the group the shards `given`.
+    """Return whether a group has been used before, so that it must not be part of the cluster's first configuration.
+    `rows` has the state of each shard, as the group reports it. The planned first configuration has the number `num`, and
+    gives this group the shards `given`.
 
-    The result is False if the group holds no shards. It is also False if it serves exactly the given shards under that
-    number, because `shardkv up --from` installs them beforehand.
+    The result is False if the group has never held a whole shard. It is also False if it serves exactly the given shards
+    under that number, because `shardkv up --from`, which fills a new cluster with existing data, installs them
+    beforehand.
     """
     held = _held(rows)
     return bool(held) and held != {(shard, "serving", num) for shard in given}
@@ -121,11 +132,12 @@ async def _is_unused(
     reported_used: bool = False,
 ) -> bool:
     """Return whether `group` may be in the first configuration, `config`, because it holds no shards of any other one.
-    `rows` are the shards in the group's first answer. `reported_used` says that one of its peers has reported that the
-    group has held shards.
+    `rows` are the states of its shards, as one of its peers has just reported them. `reported_used` says that one of its
+    peers has reported that the group has held shards.
 
-    The peer that answered may lag, and show only some or none of the shards that `shardkv up --from` has just installed. So
-    it gets `CATCH_UP_S` to show them all.
+    The peer that answered may lag, and show only some or none of the shards that `shardkv up --from` (which fills a new
+    cluster with existing data) has just installed for `config`. So the group is asked again for up to `CATCH_UP_S`
+    seconds, each time with the timeout `deadline_s`.
     """
     given = config.shards_of(group.gid)
     if not was_in_another_config(rows, given, config.num) and (not reported_used or any(row.num for row in rows)):
@@ -163,8 +175,9 @@ async def require_unused_groups(
 
 
 async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
-    """Wait until each group of the first configuration has shown that it holds no shards of an earlier one. Call this
-    before the first change creates any shard. `report` gets the group that is being waited for, for the status.
+    """Wait until each of the `groups` of the cluster's first configuration, `config`, has shown that it holds no shards
+    of an earlier one. Call this before the first change creates any shard, since empty shards would hide existing keys.
+    `report` is called with each group that is being waited for, so that `shardkv ctrl status` can show it.
 
     Raises `UnexpectedReply` if a group holds such shards, or an unfinished copy. Raises `Unavailable` if a group does not
     answer within a few seconds.

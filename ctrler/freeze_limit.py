@@ -21,28 +21,32 @@ The pause is limited because the shard's own writes pile up meanwhile."""
 
 
 class FreezeLimit:
-    """This counts, for each group, the bytes of the frozen shards that it sends or receives during one change. Copies wait
-    here before they freeze a shard, so that no shard stays frozen for long."""
+    """This limits how many bytes of moving shards are frozen at each group at a time. To freeze a shard means that its
+    old group stops serving it, so its clients wait until it has moved. Copies share their groups' bandwidth, so each
+    waits here before it freezes its shard. Otherwise all shards would stay frozen until nearly all were copied."""
 
     def __init__(self) -> None:
         self._bytes: Counter[int] = Counter()
         self._released = trio.lowlevel.ParkingLot()
 
     def has_room(self, gids: Sequence[int], size: int) -> bool:
-        """Return whether a shard of `size` bytes may be frozen now, given the groups `gids` that send and receive it. Each
-        group must stay within `FROZEN_BYTES`, unless it has no other frozen shard."""
+        """Return whether a shard of `size` bytes may be frozen (taken out of service for its move) now, given the groups
+        `gids` that send and receive it. The frozen shards of each group may have `FROZEN_BYTES` together. A group without
+        another frozen shard allows any size."""
         return not any(self._bytes[gid] and self._bytes[gid] + size > FROZEN_BYTES for gid in gids)
 
     async def wait_for_room(self, gids: Sequence[int], size: int) -> None:
-        """Wait until a shard of `size` bytes may be frozen at the groups `gids`. Then call `reserve` before the next
-        `await`, or another task may take the room."""
+        """Wait until a shard of `size` bytes may be frozen (taken out of service for its move), without exceeding the
+        limit on frozen bytes at the groups `gids` that send and receive it. Then call `reserve` before the next `await`,
+        or another task may use up the free bytes."""
         while not self.has_room(gids, size):
             await self._released.park()
 
     @contextmanager
     def reserve(self, gids: Sequence[int], size: int) -> Iterator[None]:
-        """Count `size` bytes as frozen at each of the groups `gids` during the `with` block. At its end, wake the copies
-        that wait."""
+        """Count a moving shard of `size` bytes as frozen (out of service) during the `with` block, at each of the groups
+        `gids` that send and receive it. At the end of the block, wake the copies of other shards that wait to stay within
+        the limit on frozen bytes."""
         self._bytes.update(dict.fromkeys(gids, size))
         try:
             yield
@@ -51,9 +55,12 @@ class FreezeLimit:
             self._released.unpark_all()
 
     async def give_way(self, gids: Sequence[int]) -> bool:
-        """Wait until the groups `gids` have no frozen shard, for at most `GIVE_WAY_S`. Returns False if the wait timed out.
-        Call this before sending a page of a shard that is still served, because the urgent calls for a frozen shard would
-        queue behind that page."""
+        """Let urgent copies go first: wait until the groups `gids` send or receive no frozen shard, one that is out of
+        service until it has moved. Returns False if that has not happened after `GIVE_WAY_S` seconds.
+
+        Call this before sending a part of a shard that clients can still use. Otherwise the calls for a frozen shard
+        would queue behind that part.
+        """
         with trio.move_on_after(GIVE_WAY_S) as waiting:
             while any(self._bytes[gid] for gid in gids):
                 await self._released.park()

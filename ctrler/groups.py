@@ -99,18 +99,25 @@ class GroupInEpoch:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Return the addresses of the group's peers as the wrapped client knows them now. It may learn more of them over
-        time."""
+        """Return the addresses of the group's peers, as far as the group client that this object wraps knows them now.
+        That client may learn more addresses over time."""
         return self._group.addresses
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """Pass a call to the wrapped client unchanged, and return the group's reply. Only commands carry the epoch."""
+        """Pass a call to the wrapped client unchanged, and return the group's reply. Unlike `command`, this does not add
+        the controllers' generation number (epoch). Each try waits `attempt_s` seconds for one peer, and `deadline_s`
+        limits the whole call."""
         return await self._group.call(method, args, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Add the controllers' epoch to an encoded command, commit it in the group, and return the group's reply."""
+        """Add the controllers' epoch to an encoded command, commit it through the group's Raft log, and return the
+        group's reply.
+
+        The epoch is the controllers' generation number. It rises when controllers that have lost their data are rebuilt,
+        so that the old ones can be shut out.
+        """
         return await self._group.command(in_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s)
 
 
@@ -124,11 +131,14 @@ class NoIdentity(Refused):
 
 
 class GroupWithIdentity(GroupInEpoch):
-    """This wraps the client of a group, and adds the group's identity to the commands that copy, install or delete a shard.
-    Another group that was started with the same number has another identity, so it refuses them.
+    """This wraps the client of a group, and adds the group's identity to the commands that copy, install or delete a
+    shard. Another group that was started with the same number has another identity, so it refuses them.
 
     If `identity` is 0, the group has none yet. Then `identify(deadline_s, attempt_s)` is called to give it one, before it
     gets its first shard.
+
+    A group's identity is a random number that tells it from another group that was started with the same group number.
+    `epoch` is the controllers' generation number, which is added to commands as in `GroupInEpoch`.
     """
 
     def __init__(
@@ -140,9 +150,10 @@ class GroupWithIdentity(GroupInEpoch):
         self._turn = trio.Lock()
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Commit an encoded command in the group, and return the reply. A command that copies, installs or deletes a shard
-        gets the group's identity added. If the group first needs an identity and refuses to take one, for example because
-        its feature level is too low, that refusal is returned as the reply."""
+        """Commit an encoded command in the group, and return the reply. A command that copies, installs or deletes a
+        shard gets the group's identity added: a random number, by which another group with the same group number sees
+        that the command is not meant for it. If the group first needs an identity and refuses to take one, for example
+        because it has not been upgraded to use identities, that refusal is returned as the reply."""
         if command.startswith(_BRING_SHARDS):
             try:
                 command = for_group(self._identity or await self._obtain_identity(deadline_s, attempt_s), command)
@@ -153,8 +164,9 @@ class GroupWithIdentity(GroupInEpoch):
         return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def _obtain_identity(self, deadline_s: float | None, attempt_s: float) -> int:
-        """Give the group an identity, and return it. Many shards begin to move at once, so one task asks the group while
-        the others wait for its result. Raises `Unavailable` if that takes too long."""
+        """Give the group an identity, and return it. A group's identity is a random number that tells it from another
+        group that was started with the same group number. Many shards begin to move at once, so one task asks the group
+        while the others wait for its result. Raises `Unavailable` if that takes too long."""
         with trio.move_on_after(inf if deadline_s is None else deadline_s) as waiting:
             async with self._turn:
                 waiting.deadline = inf
@@ -205,9 +217,13 @@ class RetiredGroup:
         return error(Code.REFUSED, f"it is given up: `{command('shardkv recover', self.gid)}` brings its shards back")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Answer a command in place of the retired group. The commands that end a move (delete, keep and revoke) succeed,
-        and all others are refused. As an exception, a delete gets the reply INSTALLED if that move had finished, so that
-        the shard does not return to its old group."""
+        """Make up the reply to a command for a group that is lost and given up forever, without sending anything.
+
+        The commands that tidy up after a shard's move succeed: those that delete a copy (delete, revoke) or serve it
+        again (keep). All others are refused. As an exception, a delete gets the reply INSTALLED ("this group serves the
+        shard") if the move into this group had finished. A cancel then does not return the shard to its old group, whose
+        copy is outdated.
+        """
         refusal = await self.call(Method.MOVE, [], deadline_s=deadline_s)
         match decode_command(command):
             case DeleteShard(shard, num) if (shard, num) in self._arrived:

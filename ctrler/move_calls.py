@@ -103,7 +103,8 @@ class CopyRefused(Exception):
 
 
 class PageReply(NamedTuple):
-    """This is the reply of a shard's new group to one page of the copy."""
+    """This is the reply of a moving shard's new group to one page, the part of the shard that one call copies. It says
+    where the copy continues, how many bytes have arrived, and whether the group is busy."""
 
     position: bytes | None
     """The copy continues at this position. None means that the new group already serves the shard."""
@@ -114,11 +115,16 @@ class PageReply(NamedTuple):
 
 
 class MoveCalls:
-    """This class makes the calls that move one shard in change `num`, and retries each until its group answers.
+    """This class makes the network calls that move one shard from its old group to its new one, and retries each until
+    the group answers. `num` is the number of the configuration that the move leads to.
 
-    Between tries it checks the change through `stored`, and `report_step` gets the step that the shard waits for.
-    `began_live()` says whether the shard has begun to be copied while served. `level` is the cluster's feature level, and
-    `now` is a clock in seconds. Every call may raise `ChangeOver`, `ChangeOutdated` or `UnexpectedReply`.
+    Between tries it asks `stored` whether the change of the configuration still runs. `report_step` is told what the
+    shard waits for, for `shardkv ctrl status`. `began_live()` says whether copying has begun while clients still use the
+    shard. `level` is the cluster's feature level (the version of the rules for applying the log), and `now` is a clock in
+    seconds.
+
+    Every call may raise `ChangeOver` if the change has ended, `ChangeOutdated` if it must be read from the store again,
+    or `UnexpectedReply`.
     """
 
     def __init__(
@@ -158,8 +164,9 @@ class MoveCalls:
     # --- the steps, in the order of a move ---------------------------------------------------------------------------
 
     async def probe(self) -> bytes | None:
-        """Ask the shard's new group at which position the copy continues. The position is empty if nothing is copied yet.
-        Returns None if the group already serves the shard."""
+        """Ask the moving shard's new group how much of the shard it has received. Returns the group's marker for the
+        place at which the copy continues, which is empty if nothing is copied yet. Returns None if the group already
+        serves the shard."""
         reply = await self.command(self.target, "probe", InstallChunk(self.shard, self._num, b"", b""))
         return self._position_in(reply, "probe")
 
@@ -169,9 +176,14 @@ class MoveCalls:
         return self._from_source(size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note")
 
     async def read_live(self, after: bytes, window: Window, rows_first: bool) -> ShardPage:
-        """Read the page after the position `after` from a shard that is, or was, copied while served. `window` gives the
-        page's size, and `rows_first` puts new rows before keys that are sent again. Returns `START_AGAIN` if the old group
-        has lost track of the changed keys."""
+        """Read the next page of a moving shard from its old group, for a copy that began while clients could still write
+        to the shard. A page is the part of a moving shard that one call copies. It may hold keys that were not sent yet,
+        and keys that are sent again because they have changed.
+
+        `after` marks where the previous page ended, and `window` gives the size of the page. With `rows_first`, unsent
+        keys go into the page before changed ones. If the old group has lost track of the changed keys, the result is the
+        special page `START_AGAIN`, which restarts the copy.
+        """
         reply = await self._read(Method.READ_LIVE, after, window.size_bytes, rows_first)
         return START_AGAIN if reply.code is Code.BEHIND else self._from_source(live_page_of, reply, "read")
 
@@ -186,15 +198,16 @@ class MoveCalls:
         return summary
 
     async def read_frozen(self, after: bytes, window: Window) -> ShardPage:
-        """Read the page after the position `after` from the frozen shard at its old group. `window` gives the page's size.
-        Any peer of that group may answer, once it has applied the freeze."""
+        """Read the next page of a moving shard that its old group has frozen, which means that it no longer serves the
+        shard. A page is the part of a moving shard that one call copies. `after` marks where the previous page ended, and
+        `window` gives the size of the page. Any peer of that group may answer, once it has applied the freeze."""
         while (reply := await self._read(Method.READ_SHARD, after, window.size_bytes)).code is Code.NOT_YET:
             await trio.sleep(NOT_YET_S)  # the next call goes to another peer
         return self._from_source(partial(shard_page_of, after), reply, "read")
 
     async def send(self, after: bytes, page: ShardPage) -> PageReply:
-        """Send the page that follows the position `after` to the shard's new group. The reply says where the copy
-        continues."""
+        """Send one page to the moving shard's new group. A page is the part of a moving shard that one call copies.
+        `after` marks where the previous page ended. The reply says where the copy continues."""
         chunk: InstallChunk | LiveChunk = InstallChunk(self.shard, self._num, after, page.entries)
         if page.patches is not None:
             chunk = LiveChunk(self.shard, self._num, after, page.last, page.patches, page.entries)
@@ -204,9 +217,9 @@ class MoveCalls:
         return PageReply(self._position_in(reply, "copy"), None, bool(reply.tick))
 
     async def install(self, summary: Summary) -> bytes | None:
-        """Tell the shard's new group to check its copy against `summary`, and to serve the shard. Returns None if it now
-        serves it, or the position at which to continue if its copy is incomplete. Raises `CopyRefused` if the group rejects
-        the copy."""
+        """Tell the shard's new group to check its copy against `summary`, the old group's description of the shard's
+        final contents, and to serve the shard. Returns None if it now serves it, or its marker for the place at which to
+        continue copying, if its copy is incomplete. Raises `CopyRefused` if the group rejects the copy."""
         await self._stored.record_install(self.shard)
         reply = await self.command(self.target, "install", Install(self.shard, self._num, summary))
         if reply.code is Code.REFUSED:
@@ -214,8 +227,9 @@ class MoveCalls:
         return None if reply.code is Code.OK else self._position_in(reply, "install")
 
     async def pause(self, seconds: float, trouble: str) -> None:
-        """Wait this many `seconds` before the next try to install the shard, while the status shows `trouble`. Then check
-        that the change still runs."""
+        """Wait this many `seconds` before the next try to make the shard's new group serve it. Meanwhile `shardkv ctrl
+        status` shows the text `trouble` as the reason. Afterwards, raise `ChangeOver` or `ChangeOutdated` if the change
+        of the configuration has ended or must be read again."""
         self.waits_for(self.target, "install", trouble)
         await trio.sleep(seconds)
         await self._stored.check(self.target)
@@ -263,20 +277,25 @@ class MoveCalls:
     # --- what `status` shows -----------------------------------------------------------------------------------------
 
     def waits_for(self, group: ShardGroup, step: str, trouble: str = "") -> None:
-        """Show in the controllers' status that the shard now waits for `group` to do this `step`. `trouble` describes a
-        problem, if any."""
+        """Record, for `shardkv ctrl status`, that the moving shard now waits for `group` to do a `step` of the move, such
+        as "freeze" or "install". `trouble` describes a problem, if there is one."""
         self._report_step(MoveStep(self.shard, step, group.gid, self._now(), trouble), self.shard)
 
     def waits_for_no_group(self) -> None:
-        """Remove the shard's step from the controllers' status, because the shard does not wait for any group now."""
+        """Record that the moving shard does not wait for any group now, so that `shardkv ctrl status` no longer lists a
+        step for it."""
         self._report_step(None, self.shard)
 
     # --- retries -----------------------------------------------------------------------------------------------------
 
     async def command(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
-        """Commit one command of the move in `group`, and return the group's reply. `step` names the command in the status.
-        If the group refuses because its feature level is below the cluster's, raise its level and send the command again.
-        All commands of a move pass through this method."""
+        """Commit one command of a shard's move through the Raft log of `group`, and return the group's reply. All
+        commands of a move pass through this method. `step` is the name, such as "freeze", under which `shardkv ctrl
+        status` shows the wait.
+
+        If the group refuses because its feature level is below the cluster's, this raises its level and sends the command
+        again. The feature level is the version of the rules by which peers apply their Raft logs.
+        """
         if not isinstance(command, Handover):
             return await self._commit(group, step, command)
         command = command._replace(level=self._level)
@@ -297,8 +316,13 @@ class MoveCalls:
         return await self._until_answered(group, step, ask, ok_fields(command))
 
     def _as_of_now(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
-        """Return the command as it must be sent now. For an install of a shard with expiring keys, add the time since the
-        freeze to the shard's clock. Other commands stay as they are."""
+        """Bring the time in a command up to date just before it is sent, so that keys keep ageing while their shard
+        moves.
+
+        This affects only the command that makes the new group serve a shard with expiring keys. It carries the shard's
+        clock from when the old group stopped serving it, and the time that has passed since is added. Other commands are
+        returned unchanged.
+        """
         if not isinstance(command, Install) or self._frozen_at is None:
             return command
         clock, since = self._frozen_at
@@ -312,9 +336,13 @@ class MoveCalls:
     async def _until_answered(
         self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
     ) -> Reply:
-        """Call `ask` with longer and longer timeouts, until `group` answers and has disk space. Returns the reply, decoded
-        with this number of `fields`. Raises `ChangeOver` if the group has seen a later change, and whatever
-        `_check_progress` raises between tries."""
+        """Repeat the network call `ask` with longer and longer timeouts, until `group` answers and has disk space.
+        Returns the decoded reply, which has `fields` values if it is a success. `step` names this step of the shard's
+        move, such as "freeze".
+
+        Raises `ChangeOver` if the change of the configuration has ended or the group has seen a later one. Raises
+        `ChangeOutdated` if the change is cancelled or the group gets new addresses.
+        """
         shard, began, timeout_s = self.shard, self._now(), ANSWER_S
         STEPS[step].begin.reach()
         while True:
@@ -337,12 +365,13 @@ class MoveCalls:
             await trio.sleep(NO_SPACE_S)
 
     async def _check_progress(self, group: ShardGroup, step: str, began: float, why: str = "did not answer") -> None:
-        """Decide what to do about a group that has not done `step` since the time `began`. Returning means that the caller
-        tries again.
+        """Decide whether to keep waiting for a `group` that has not done a `step` of a shard's move, such as "copy",
+        since the time `began`. If this returns, the caller tries again. Raises `ChangeOver` if the change of the
+        configuration has ended, and `ChangeOutdated` if it was cancelled or the group has new addresses.
 
-        Raises `ChangeOver` or `ChangeOutdated` if the change has ended or must be read again. After `SILENCE_S`, a new
-        group that holds up a frozen or partly copied shard gets the change cancelled, with `why` in the reason. If that
-        group may already serve the shard, the status asks the operator to decide instead.
+        If the shard's new group holds up the move for `SILENCE_S` seconds while the shard is out of service or partly
+        copied, this cancels the change. `why` says what the group did wrong, for the message. If that group may already
+        serve the shard, nothing is cancelled, and `shardkv ctrl status` asks the operator to decide.
         """
         await self._stored.check(group)
         if self._now() - began < SILENCE_S:
@@ -357,8 +386,8 @@ class MoveCalls:
             )
 
     async def _is_frozen(self) -> bool:
-        """Ask the shard's old group whether this change has frozen the shard. Returns False if there is no such group, or
-        no answer."""
+        """Ask the shard's old group whether this change of the configuration has frozen the shard, which means that the
+        group has stopped serving it for the move. Returns False if there is no such group, or no answer."""
         if self._source is not None:
             with suppress(Unavailable, CodecError):
                 return self.shard in await shards_in_state(self._source, "frozen", self._num)

@@ -40,8 +40,9 @@ if the shard waits for no group, and the shard's number."""
 
 
 class StoredChange(Protocol):
-    """Through this interface, the moves of shards consult and update the stored change that they belong to. So they learn
-    when it has ended or was cancelled."""
+    """Through this interface, the code that moves shards reads and updates the controllers' stored record of the running
+    change of the configuration. That is how a move learns that the change was cancelled, or that another controller has
+    finished it."""
 
     async def check(self, group: ShardGroup) -> None:
         """Check whether it is still worth waiting for a group that does not answer or refuses. Raises `ChangeOver` if the
@@ -49,15 +50,18 @@ class StoredChange(Protocol):
         ...
 
     async def record_install(self, shard: int) -> None:
-        """Store that the shard's new group may serve it from now on. Call this before sending INSTALL, so that a later
-        cancel knows that it must ask that group. Raises `ChangeOver` if the change has ended, and `ChangeOutdated` if it
-        was cancelled."""
+        """Store that the shard's new group may serve it from now on. Call this before sending INSTALL, the command that
+        makes the group serve the shard. A later cancel then knows that it must ask that group before it returns the shard
+        to its old one. Raises `ChangeOver` if the change has ended, and `ChangeOutdated` if it was cancelled."""
         ...
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """Report that a shard is frozen or partly copied, and that its new group has not taken it for too long. This
-        cancels the change for the reason `why`, unless an INSTALL may have been sent. In that case the group may serve the
-        shard, and only an operator can know whether it will come back."""
+        """Report that a moving shard is out of service or partly copied, and that its new group has been unreachable or
+        out of space for too long. This cancels the change of the configuration, with `why` as the reason.
+
+        Nothing is cancelled if the command to serve the shard (INSTALL) may have been sent to that group. The group may
+        then have accepted writes, and only an operator can know whether it will come back.
+        """
         ...
 
 

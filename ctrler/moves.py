@@ -45,13 +45,16 @@ whether that command has finished the copy."""
 
 
 class Mover:
-    """The mover moves the shards of one change from their old groups to their new ones, or returns them if the change is
-    cancelled.
+    """The mover moves the shards of one change of the configuration from their old groups to their new ones, or returns
+    them if the change is cancelled.
 
-    `status_of(source, shard)` tells how large a shard is. Leave it out if no client uses the old groups, as in a restore:
-    each shard is then frozen at once. `fell_back(shard, reason)` is called when a large shard has to be frozen for its
-    copy. `report_step` gets what each shard waits for. All methods may raise `ChangeOver`, `ChangeOutdated` or
-    `UnexpectedReply`.
+    `status_of(source, shard)` tells how large a shard is, so that a large one can be copied while clients use it. Leave
+    it out if no client uses the old groups, as when a backup is restored: each shard is then frozen (taken out of
+    service) at once. `fell_back(shard, reason)` is called when a large shard has to be frozen for its copy after all.
+    `report_step` is told which group each shard waits for.
+
+    All methods may raise `ChangeOver` if the change has ended, `ChangeOutdated` if it must be read from the store again,
+    or `UnexpectedReply`.
     """
 
     def __init__(
@@ -117,8 +120,9 @@ class Mover:
     # --- a shard without a source ------------------------------------------------------------------------------------
 
     async def probe(self, move: Move) -> bool:
-        """Do only the first step for a shard that is created empty: ask its new group what it has of the shard. A later
-        call of `move` continues from there. Returns whether the group already serves the shard."""
+        """Ask a shard's new group how much of the shard it has, and return whether it already serves it. This is the
+        first step for a shard that has no old group and is created empty. The answer is remembered, so that a later call
+        of `move` does not ask again."""
         return await self._work_on(move, self._probe)
 
     async def _probe(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
@@ -126,8 +130,9 @@ class Mover:
         return self._probed[move.shard] is None
 
     async def _create(self, calls: MoveCalls) -> None:
-        """Let the new group serve an empty shard. If another command is copying rows into that shard, wait for it to finish
-        instead."""
+        """Create an empty shard at its new group, and make the group serve it. `calls` makes the network calls for that
+        shard. If `shardkv up --from` is already filling the shard with existing data, wait until that command has
+        finished it instead."""
         position = self._probed.pop(calls.shard) if calls.shard in self._probed else await calls.probe()
         if position == b"":
             try:
@@ -146,8 +151,11 @@ class Mover:
 
     async def take_back(self, move: Move) -> bool:
         """Undo the move of one shard, because its change is cancelled. Returns False if the shard stays at its old group.
-        Returns True if that is too late, because its new group already serves it. The docstring of this module has the
-        rules."""
+        Returns True if that is too late, because its new group already serves it.
+
+        If the new group may have been told to serve the shard, it must first confirm that it does not. The call waits for
+        that answer, unless the operator has accepted the loss of writes.
+        """
         return await self._work_on(move, self._take_back)
 
     async def _take_back(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
@@ -167,9 +175,9 @@ class Mover:
         return False
 
     async def keep(self, move: Move) -> bool:
-        """Tell the shard's old group to serve it again, after a cancel. Returns True if that is done, or if the shard has
-        no old group. Returns False if the group must be told again later: it did not answer within `KEEP_S`, or it refused
-        after a cancel that accepts the loss of writes."""
+        """Tell the shard's old group to serve it again, because the change that was to move it is cancelled. Returns True
+        if that is done, or if the shard has no old group. Returns False if the group must be told again later: it did not
+        answer within `KEEP_S` seconds, or it refused after an operator cancelled with `--accept-loss`."""
         if move.source is None:
             return True
         calls = self._new_calls(move, lambda: False)

@@ -57,8 +57,12 @@ _COPIES = (State.SERVING, State.FROZEN)
 
 
 class OwnerUnknown(Refused):
-    """A rebuild raises this if the answers of the groups so far do not show who owns some shard. `hints` has the addresses
-    of further groups that the answers mention, by group number, so that the rebuild can ask those, too."""
+    """A rebuild raises this if the answers of the groups so far do not show who owns some shard. `hints` has the
+    addresses of further groups that the answers mention, by group number, so that the rebuild can ask those, too.
+
+    In a rebuild, controllers that have lost their data reconstruct the configuration from the shards that the groups
+    hold.
+    """
 
     def __init__(self, why: str, hints: Mapping[int, tuple[str, ...]]) -> None:
         super().__init__(why)
@@ -75,8 +79,9 @@ def listed(word: str, numbers: Collection[int]) -> str:
 
 
 def require_repair_level(level: int, what: str) -> None:
-    """Raise `Refused` if the cluster's feature `level` is too low for rebuilds and recoveries. `what` names the operation
-    in the message, such as "a rebuild"."""
+    """Raise `Refused` if the cluster's feature `level` is too low for repairs after a disaster, such as the loss of a
+    group or of the controllers' data. The feature level is the version of the rules by which peers apply their Raft logs.
+    `what` names the repair in the message, such as "a rebuild"."""
     if level < features.REPAIRS:
         raise Refused(f"{what} needs level {features.REPAIRS}, and the cluster is at {level}: run `shardkv upgrade`")
 
@@ -107,7 +112,9 @@ async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
 
 @dataclass
 class Decision:
-    """This is what a rebuild concludes from the groups' answers: who owns each shard, and what the groups must be told."""
+    """This is the result of a rebuild: who owns each shard, and which groups must be told to delete a copy or to serve it
+    again. In a rebuild, controllers that have lost their data reconstruct the configuration from the shards that the
+    groups hold."""
 
     owners: list[int] = field(default_factory=list)
     """This list has the number of each shard's owner, indexed by shard."""
@@ -122,12 +129,12 @@ class Decision:
 def decide(
     shards: int, answers: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
 ) -> Decision:
-    """Work out the owner of each shard from what the groups hold, for a rebuild of the configuration.
+    """Work out the owner of each shard from what the groups hold, for controllers that have lost the configuration.
 
     `shards` is the cluster's number of shards, and `answers` has the shards of each group that was asked. A shard whose
-    latest copy may be at a `lost` group is assigned to one, and waits for a recovery. `retired` groups own nothing any
-    more. Raises `OwnerUnknown` if a group that was not asked may own a shard, and `Refused` if the groups contradict each
-    other.
+    latest copy may be at a `lost` group is assigned to a lost group, and stays unavailable until an operator runs
+    `shardkv recover`. The `retired` groups were given up forever, and own nothing any more. Raises `OwnerUnknown` if a
+    group that was not asked may own a shard, and `Refused` if the groups contradict each other.
     """
     decision = Decision()
     unclear: list[int] = []
@@ -168,9 +175,10 @@ def decide(
 
 
 def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]) -> int | None:
-    """Return the group that holds the latest copy of `shard`, or None if that may be a group that was not `asked`.
-    `records` has what each asked group knows of the shard, by group number. Raises `Refused` if one group serves the shard
-    while another has a copy that is as new or newer."""
+    """Return the group that holds the latest copy of `shard`, for controllers that have lost the configuration. Returns
+    None if the answers leave a doubt, for example because the shard may have moved on to a group that was not `asked`, or
+    to one that the operator has declared `lost`. `records` has what each asked group knows of the shard, by group number.
+    Raises `Refused` if one group serves the shard while another has a copy that is as new or newer."""
     copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
     if not copies:
         return None
@@ -288,9 +296,14 @@ class Rebuild:
             await self._controller.directory.report(gid, addresses)
 
     def _require_rebuild_allowed(self, current: ShardConfig) -> None:
-        """Raise `Refused` if the controllers have a configuration, since a rebuild is meant for empty ones. There are two
-        exceptions: the current configuration itself comes from a rebuild, or it still has a group that a rebuild went on
-        without. Retired groups that are still in the configuration are added to the lost ones."""
+        """Raise `Refused` if the controllers' `current` configuration rules out a rebuild. In a rebuild, controllers that
+        have lost their data reconstruct the configuration from the shards that the groups hold. So it is normally refused
+        if they have a configuration.
+
+        A rebuild may be repeated, though, if `current` itself comes from a rebuild, or still has a group that an earlier
+        rebuild treated as lost. As a side effect, the groups of `current` that were given up forever are added to those
+        that this rebuild treats as lost.
+        """
         repairs = self._controller.repairs()
         last = repairs.of(current.num)
         again = (last is not None and last.kind == REBUILD) or (repairs.lost - repairs.retired) & current.groups.keys()
@@ -308,8 +321,9 @@ class Rebuild:
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:
-        """Return the addresses of all groups that are known so far, except retired ones. An address that a peer has
-        reported itself overrides one from the operator or from another group."""
+        """Return the addresses of all groups that this rebuild of the configuration has learned of, as {group number:
+        {peer name: address}}. Groups that were given up forever are left out. An address that a peer has reported itself
+        overrides one from the operator or from another group."""
         gids = sorted({*self._named, *self._used_groups, *self._hinted} - self._retired)
         return {
             gid: {**(self._named.get(gid) or self._hinted.get(gid, {})), **self._used_groups.get(gid, {})}
@@ -317,9 +331,13 @@ class Rebuild:
         }
 
     async def _survey(self, epoch: int) -> _Survey:
-        """Ask all groups for their shards, including groups that become known meanwhile, and decide who owns each shard. If
-        `epoch` is not 0, the groups refuse controllers of lower epochs from then on. Raises `Refused` if a group does not
-        answer, or if an owner stays unknown."""
+        """Ask all groups that are not declared lost which shards they hold, including groups that become known meanwhile.
+        Returns their answers, and the decision on who owns each shard.
+
+        `epoch` is a generation number of the controllers. If it is not 0, each asked group refuses controllers with a
+        lower one from then on, so its answer stays true. Raises `Refused` if a group does not answer, or if an owner
+        stays unknown.
+        """
         answers: dict[int, Holdings] = {}
         until = trio.current_time() + HEAR_S
         while True:
@@ -365,7 +383,11 @@ class Rebuild:
         return dict(sorted(answers.items()))
 
     def _description(self, answers: Collection[int], members: Collection[int], decision: Decision) -> str:
-        """Describe the result of the rebuild in one line, for people who read the history of configurations."""
+        """Describe the result of the rebuild in one line, for people who read the history of configurations.
+
+        `answers` are the numbers of the groups that said which shards they hold, and `members` those in the reconstructed
+        configuration. `decision` says who owns each shard, and which shards are missing.
+        """
         parts = [f"rebuilt from {listed('group', answers) if answers else 'no group'}"]
         if decision.undone:
             parts.append(f"the move of {listed('shard', decision.undone)} is undone")
@@ -385,7 +407,11 @@ def _has_copy(held: Holdings, shard: int) -> bool:
 
 
 def _epoch_after(seen: Collection[int], now_ms: int, request: bytes) -> int:
-    """Choose the epoch (generation number) of rebuilt controllers, higher than all epochs in `seen`. It is also higher than
-    the time `now_ms`, and so than epochs that only lost groups and clients know. A small random part, seeded by the request
-    id, keeps two simultaneous rebuilds apart."""
+    """Choose the epoch (generation number) for controllers that replace lost ones. It must be higher than any earlier
+    epoch, because groups and clients trust the controllers with the highest one.
+
+    The result is above all epochs in `seen`, and above the wall time `now_ms`. Earlier epochs were also taken from the
+    clock, so the time covers those that only lost groups or clients know. A small random part, seeded by the id
+    `request`, keeps two simultaneous choices apart.
+    """
     return max(*seen, now_ms) + 1 + Random(request).randrange(1000)

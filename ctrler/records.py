@@ -92,8 +92,12 @@ class Records:
         return ConfigState(current, current_version, change, next_version)
 
     async def past(self, num: int, *, newest: bool = True) -> PastConfig:
-        """Read the configuration with the number `num` from the history. Number 0 is the empty one of a new cluster. Raises
-        `NoKey` if the history has no such number."""
+        """Read the configuration with the number `num` from the history. Number 0 is the empty one of a new cluster.
+        Raises `NoKey` if the history has no such number.
+
+        With `newest=False`, the read is cheaper, but may miss an entry that was added since the previous read of the
+        store.
+        """
         if num == 0:
             return PastConfig(self._initial, b"", 0, 0)
         value, _ = await self.store.get(config_key(num), newest=newest)

@@ -36,11 +36,13 @@ from shardkv.shell import command
 
 
 def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
-    """Raise `Refused` if a recovery of the groups `gids` covers some, but not all, of the groups that the last rebuild went
-    on without.
+    """Raise `Refused` if an operator wants to recover the shards of the lost groups `gids`, but has omitted a group that
+    must be recovered together with them.
 
-    The rebuild could not tell which of those groups has which shard, so they must be recovered together. Otherwise one of
-    them might come back, and serve a shard that was recovered elsewhere.
+    When controllers reconstruct a lost configuration (a rebuild), they cannot tell which of several lost groups has which
+    shard. So `gids` must have all or none of those groups. Otherwise one might come back, and serve a shard that was
+    recovered elsewhere. `repairs` says which groups the last rebuild treated as lost, and only those in the `current`
+    configuration count.
     """
     left_out = repairs.left_out & current.groups.keys()
     if not left_out.isdisjoint(gids) and not left_out <= set(gids):
@@ -65,10 +67,12 @@ class OtherRecovery(Refused):
 
 
 async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
-    """Return the stored requests for recoveries, each with its progress. Cancelled requests are left out. So is a request
-    whose groups a command of an earlier release has recovered instead; such commands store no request.
+    """Return the operators' stored requests for recoveries, each with its progress. A recovery gives the shards of lost
+    groups to other groups.
 
-    The caller must have read the store just before, so that this peer's copy of the records is up to date.
+    Cancelled requests are left out. So is a request whose groups were recovered instead by `shardkv recover` of an
+    earlier release, which stores no request. The caller must have read the controllers' store just before, so that this
+    peer's copy of it is up to date.
     """
     if not (requests := controller.repairs().asked):
         return []
@@ -98,12 +102,13 @@ async def retire(
     asked: RecoveryRequest | None,
     level: int,
 ) -> None:
-    """Give up the groups `gids` forever, and cancel the running change if it needs one of them. This is the first step of a
-    recovery, and may be repeated.
+    """Give up the groups `gids` forever, and cancel the running change if it needs one of them. This is the first step of
+    a recovery, which gives the shards of lost groups to other groups. It may be repeated.
 
-    `arrived` has the moves into these groups that are known to have finished, as pairs of a shard and the number of its
-    change. `asked` is the operator's request, which is stored if the cluster's feature `level` allows that. Raises
-    `Refused`, for example if a different recovery of one of these groups was requested first.
+    `arrived` has the shard moves into these groups that are known to have finished, as pairs of a shard and the number of
+    the configuration that moved it. `asked` is the operator's request, which is stored if the cluster's feature `level`
+    (the version of its rules) is high enough. Raises `Refused`, for example if a different recovery of one of these
+    groups was requested first.
     """
     require_repair_level(level, "a recovery")
     current, _ = await controller.current()
@@ -130,11 +135,12 @@ async def retire(
 
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
-    """Make the change that gives the shards of retired groups to other groups, as `order` says. Then wait until the
-    operator's program has installed those shards. Returns the number of the new configuration.
+    """Change the configuration so that other groups own the shards of retired groups (lost groups that were given up
+    forever), as `order` says. Then wait until the operator's command `shardkv recover` has sent those shards to their new
+    groups. Returns the number of the new configuration.
 
-    `request` is the request id, and `level` is the cluster's feature level. Raises `Refused` if the recovery is not
-    possible or is cancelled, and `Maybe` or `Unavailable` if it must be asked for again.
+    `request` is the request id, and `level` is the cluster's feature level, to which the new groups are raised. Raises
+    `Refused` if the recovery is not possible or is cancelled, and `Maybe` or `Unavailable` if it must be asked for again.
     """
     if request in controller.records.refusing:
         raise Maybe("the recovery is being cancelled; ask again")
@@ -172,8 +178,12 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
 
 
 async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
-    """Add cleanup tasks that delete the old, frozen copies of these recovered shards at the groups of `config`. A rebuild
-    keeps such copies while the shards wait for their recovery, but now newer copies exist."""
+    """Arrange for the groups of `config` to delete their outdated copies of these `shards`, which were just recovered
+    from lost groups. The deletions are stored as tasks for the controllers' next cleanup.
+
+    Such a copy is left over from an earlier move, for which it was frozen (taken out of service). Controllers that
+    reconstruct a lost configuration keep it, because the recovery may need it.
+    """
     tasks: set[CleanupTask] = set()
     for group in await controller.directory.groups(config):
         with suppress(Unavailable, Refused):  # a copy that is not deleted only takes space
@@ -189,8 +199,12 @@ def _config_after_recovery(
     current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs
 ) -> ShardConfig:
     """Compute the configuration without the `lost` groups. Only their shards get new owners: each goes to the group that
-    already holds its latest copy, or else to the eligible group with the fewest shards. Raises `Refused` if a lost group is
-    not retired yet, or if no group can take the shards."""
+    already holds its latest copy, or else to the eligible group with the fewest shards. Raises `Refused` if a lost group
+    has not been given up forever yet, according to `repairs`, or if no group can take the shards.
+
+    The operator's `order` says which groups hold such copies, and which new groups are eligible. If it names no new
+    groups, the remaining groups of `current` that are not lost are eligible.
+    """
     if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
         raise Refused("a recovery takes shards from retired groups, and gives them to others")
     groups = {gid: names for gid, names in current.groups.items() if gid not in lost}
@@ -212,9 +226,13 @@ def _config_after_recovery(
 
 
 async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, num: int, level: int) -> None:
-    """Prepare a group that gets shards in the recovery with the configuration number `num`. Raise the group to the
-    cluster's feature `level`, and let it serve the shards whose latest copy it already holds. Raises `Refused` if it does
-    not answer or cannot do that."""
+    """Prepare a `group` to take over shards of lost groups, in the configuration with the number `num`. This raises the
+    group to the cluster's feature `level`. The feature level is the version of the rules by which peers apply their Raft
+    logs.
+
+    If the operator's `order` says that the group still holds the latest copy of a shard, the group is told to serve that
+    copy again. Raises `Refused` if the group does not answer, or cannot do these things.
+    """
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
         await raise_group(group, level, GROUP_S)
@@ -237,7 +255,8 @@ async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrd
 
 
 async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]:
-    """Forward an encoded command from the operator's program to the group `gid`, and return the group's reply.
+    """Forward an encoded command from the operator's program `shardkv recover` to the group `gid`, and return the group's
+    reply. That program puts the shards of lost groups into other groups, but only peers may send the commands for that.
 
     The command may list the group's shards, or copy or install a shard that the running recovery gives to this group. Any
     other command raises `Refused`, or `CodecError` if it is malformed. Raises `Maybe` if the group does not answer.

@@ -34,16 +34,19 @@ def says_posted(reason: str) -> bool:
 
 
 def says_cancelled(reason: str) -> bool:
-    """Return whether the text of a refusal says that the change was cancelled, either before or after it began."""
+    """Return whether `reason`, the text with which the controllers refused a change of the configuration, says that the
+    change was cancelled, either before or after it began."""
     return _WAS_CANCELLED in reason
 
 
 def silent_text(groups: str, limit_s: float, advice: str) -> str:
-    """Return the refusal of a rebuild that got no answer from some groups within `limit_s` seconds. `groups` names them, as
-    in "groups 1, 2", and `advice` tells the operator what to do."""
+    """Return the error message for controllers that cannot reconstruct their lost configuration, because some groups did
+    not answer within `limit_s` seconds. `groups` names them, as in "groups 1, 2", and `advice` tells the operator what to
+    do."""
     return f"{_NO_ANSWER} {groups} in {limit_s:g} s: {advice}"
 
 
 def says_silent(reason: str) -> bool:
-    """Return whether the text of a refusal says that a rebuild got no answer from some groups (see `silent_text`)."""
+    """Return whether the error message `reason` says that controllers could not reconstruct their lost configuration
+    because some groups did not answer. `silent_text` writes such messages."""
     return _NO_ANSWER in reason

@@ -61,34 +61,41 @@ class Repairs(NamedTuple):
     be refused."""
 
     def of(self, num: int) -> Repair | None:
-        """Return the rebuild or recovery that leads to configuration `num`. Returns None if that is an ordinary change."""
+        """Return the repair after a disaster, such as the loss of a group, that leads to the configuration with the
+        number `num`. Returns None if an ordinary join, leave or move leads to it."""
         return next((repair for repair in self.made if repair.num == num), None)
 
     def until(self, num: int) -> Repairs:
-        """Return a copy of this record without the rebuilds and recoveries whose configuration number is above `num`."""
+        """Return a copy of this record of disasters whose list of repairs ends at the configuration with the number
+        `num`. A repair is a change of the configuration after a disaster; those that lead to a higher number are left
+        out."""
         return self._replace(made=tuple(repair for repair in self.made if repair.num <= num))
 
     def with_repair(self, repair: Repair) -> Repairs:
-        """Return a copy of this record whose list of repairs ends with `repair`. Entries after the configuration that
-        `repair` starts from are dropped, because they never began."""
+        """Return a copy of this record of disasters with `repair`, a change of the configuration after a disaster, added
+        to the end of its list. Earlier entries that lead to a higher configuration number than `repair` starts from are
+        dropped, because those changes never began."""
         return self._replace(made=(*self.until(repair.after).made, repair))
 
     @property
     def left_out(self) -> frozenset[int]:
-        """Return the groups that the last rebuild went on without, because the operator had declared them lost. Such a
-        group may still come back, until a recovery retires it."""
+        """Return the groups that the operator declared lost in the last rebuild, and that it went on without. In a
+        rebuild, controllers that have lost their data reconstruct the configuration from the shards that the groups hold.
+        Such a group may still come back, until `shardkv recover` gives it up forever."""
         rebuilds = [repair for repair in self.made if repair.kind == REBUILD]
         return frozenset(rebuilds[-1].lost if rebuilds else ())
 
     @property
     def lost(self) -> frozenset[int]:
-        """Return all groups that a change must not wait for: those that are retired forever, and those that the last
-        rebuild went on without."""
+        """Return the numbers of all groups that a change of the configuration must not wait for. These are the groups
+        that were given up forever, and those that were treated as lost when the controllers last reconstructed their
+        configuration (a rebuild)."""
         return self.retired | self.left_out
 
     def numbers(self, first: int, last: int, current: int) -> Iterator[int]:
-        """Yield the configuration numbers from `first` to `last`, both included, without the numbers that a rebuild or a
-        recovery has skipped. Only repairs up to the configuration `current` count."""
+        """Yield the numbers of the configurations from `first` to `last`, both included, without the gaps in the history.
+        A repair after a disaster may skip many numbers, in case lost groups have seen them. Repairs that lead beyond the
+        configuration `current` are ignored, since they are not in force."""
         for repair in self.until(current).made:
             yield from range(first, min(repair.after, last) + 1)
             first = max(first, repair.num)
@@ -128,8 +135,9 @@ def unpack_repairs(value: bytes | None) -> Repairs:
 async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
     """Make `group` give future writes to `shard` higher versions than any key can have had before configuration `num`.
 
-    Call this before a group serves its old, frozen copy of a shard again, if a lost group may have served a later copy.
-    Otherwise a client could see one version with two different values. Raises `Unavailable` or `Refused`.
+    Call this before a group serves an old copy of a shard again, if the shard had moved on to a group that is now lost
+    and may have accepted writes. Otherwise a client could see one version with two different values. Raises `Unavailable`
+    or `Refused`.
     """
     body = await group.command(encode_command(RaiseFloor(first_count(num), shard)), deadline_s=ANSWER_MAX_S)
     if (reply := decode_reply(body, 0)).code is not Code.OK:
@@ -138,7 +146,8 @@ async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
 
 def require_no_lost_groups(repairs: Repairs, old: ShardConfig, new: ShardConfig) -> None:
     """Raise `Refused` if the change from `old` to `new` needs a group that is known to be lost, since it would wait
-    forever. Also refuse a joining group that has the number of a retired one."""
+    forever. Also refuse a joining group that reuses the number of a group that was given up forever. `repairs` is the
+    controllers' record of both kinds of groups."""
     if again := repairs.retired & (new.groups.keys() - old.groups.keys()):
         raise Refused(f"group {min(again)} was given up, and its number is not used again: take another one")
     moving = {gid for pair in zip(old.shards, new.shards, strict=True) if pair[0] != pair[1] for gid in pair}

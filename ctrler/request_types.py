@@ -105,8 +105,9 @@ class MoveShard(NamedTuple):
 
 
 class Upgrade(NamedTuple):
-    """UPGRADE asks to raise the feature level of the controllers, and then of all groups. It makes no new configuration, but
-    it waits in the queue of changes, because the level must not rise while shards move."""
+    """UPGRADE asks to raise the feature level of the controllers, and then of all groups. The feature level is the
+    version of the rules by which peers apply their Raft logs. The request makes no new configuration, but it waits in the
+    same queue as joins, leaves and moves, because the level must not rise while shards move."""
 
     request_id: bytes
     """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
@@ -183,7 +184,8 @@ class ForgetGroup(NamedTuple):
 
 
 class ListTokens(NamedTuple):
-    """TOKENS asks for the names, verifiers and roles of the access tokens that the cluster accepts. It has no arguments."""
+    """A TOKENS request asks the controllers which access tokens the cluster accepts. The reply has each token's name, its
+    verifier (a hash of the token) and its role, which says what its holder may do. The request has no arguments."""
 
 
 class GrantToken(NamedTuple):
@@ -224,8 +226,9 @@ class ReportMembers(NamedTuple):
 
 
 class GetStanding(NamedTuple):
-    """With STANDING, every peer regularly asks for the controllers' epoch, for the access tokens, and whether its group was
-    retired (`shardkv.peer.standing`)."""
+    """Every peer regularly sends a STANDING request to the controllers, to learn of news that concerns it
+    (`shardkv.peer.standing`). The reply says which access tokens are valid, and whether the peer's group was given up
+    forever. It also has the controllers' epoch, a generation number that rises when lost controllers are replaced."""
 
     gid: int
     """This is the number of the asking peer's group. It is 0 if the peer is a controller."""
@@ -235,16 +238,19 @@ class GetStanding(NamedTuple):
 
 
 class ListRepairs(NamedTuple):
-    """REPAIRS asks for the rebuilds and recoveries so far, and for the groups that are retired. It has no arguments."""
+    """A REPAIRS request asks the controllers what was done after disasters. The reply lists each rebuild of lost
+    controllers and each recovery of the shards of lost groups, and the groups that were given up forever. The request has
+    no arguments."""
 
 
 class GetOverview(NamedTuple):
-    """OVERVIEW asks for the groups' addresses, and for unfinished work such as a pending restore. It has no arguments, and
-    `shardkv.ctrler.api.Overview` describes the reply."""
+    """An OVERVIEW request asks the controllers for the groups' addresses, and for unfinished work such as the restore of
+    a backup. It has no arguments, and `shardkv.ctrler.api.Overview` describes the reply."""
 
 
 class RetireGroups(NamedTuple):
-    """RETIRE gives up lost groups forever. It is the first step of a recovery (`shardkv.ctrler.recovery`)."""
+    """A RETIRE request tells the controllers to give up lost groups forever, so that nothing waits for them any more. It
+    is the first step of a recovery, which gives their shards to other groups (`shardkv.ctrler.recovery`)."""
 
     gids: Sequence[int]
     """These are the numbers of the groups to give up."""

@@ -20,8 +20,12 @@ from shardkv.errors import Refused
 
 
 class RunningChange:
-    """This gives the moves of a change access to that change in the store. It implements `StoredChange` for the change that
-    runs in `state`. The argument `cancel(reason)` must cancel the change, and may raise `Refused` if it has ended."""
+    """The code that moves shards uses this object to read and update the running change of the configuration in the
+    controllers' store. So it learns when the change has ended or was cancelled. This implements `StoredChange`.
+
+    `state` is what was read from the store (`records`), and must have a running change. `directory` has the groups'
+    addresses. The function `cancel(reason)` must cancel the change, and may raise `Refused` if it has ended.
+    """
 
     def __init__(
         self,
@@ -40,13 +44,17 @@ class RunningChange:
         self._turn = trio.Lock()
 
     def expect_installs(self, shards: Iterable[int]) -> None:
-        """Announce that these shards will soon be installed, so that the next `record_install` stores them all in one
-        write. Their new groups must already have answered the probe, the first call of a move."""
+        """Announce that the new groups of these shards will soon be told to serve them. Each such shard must first be
+        noted in the controllers' store, and the next `record_install` then notes them all in one write.
+
+        Each new group must already have answered the first call of the shard's move. Otherwise a cancel might wait
+        forever for a group that refuses the shard.
+        """
         self._asked.update(shards)
 
     async def _read(self) -> None:
-        """Read the change from the store again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was
-        cancelled since the last read."""
+        """Read the running change of the configuration from the controllers' store again, and update this object's copy
+        of it. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since the last read."""
         state = await self._records.read_state()
         change, num = state.running, self._change.config.num
         if change is None or change.config.num != num:
@@ -56,8 +64,9 @@ class RunningChange:
         self._change, self._state = change, state
 
     async def check(self, group: ShardGroup) -> None:
-        """Check whether it is still worth waiting for a group that does not answer or refuses. Raises `ChangeOver` if the
-        change has ended, and `ChangeOutdated` if it was cancelled or the group has reported new addresses."""
+        """Check whether it is still worth waiting for a `group` that does not answer or refuses a step of a shard's move.
+        Raises `ChangeOver` if the change of the configuration has ended, and `ChangeOutdated` if it was cancelled or the
+        group has reported new addresses."""
         await self._read()
         if isinstance(group, RetiredGroup):
             return
@@ -65,9 +74,12 @@ class RunningChange:
             raise ChangeOutdated(f"group {group.gid} has new addresses")
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """Cancel the change for the reason `why`, because the new group of this shard has not taken it for too long. This
-        then raises `ChangeOutdated` or `ChangeOver`. It only returns, without a cancel, if that group may already serve the
-        shard."""
+        """Cancel the running change of the configuration, because the new group of this moving shard has been unreachable
+        or out of space for too long. `why` is the reason for the client.
+
+        The call then raises `ChangeOutdated`, or `ChangeOver` if the change has ended, so that the move stops. But if
+        that group may already have been told to serve the shard, nothing is cancelled, and the call returns normally.
+        """
         await self._read()
         if shard not in self._change.installs:
             with suppress(Refused):
@@ -75,9 +87,12 @@ class RunningChange:
             await self._read()
 
     async def record_install(self, shard: int) -> None:
-        """Store that an INSTALL may be sent for this shard, after which its new group may serve it. Shards that ask while a
-        write is under way share the next write. Raises `ChangeOver` if the change has ended, and `ChangeOutdated` if it was
-        cancelled."""
+        """Note in the controllers' store that this shard's new group may be told to serve it from now on. A later cancel
+        then asks that group before it returns the shard to its old one. Calls that arrive during a write share the next
+        write.
+
+        Raises `ChangeOver` if the change of the configuration has ended, and `ChangeOutdated` if it was cancelled.
+        """
         self._asked.add(shard)
         async with self._turn:
             while shard not in self._change.installs:

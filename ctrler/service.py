@@ -154,9 +154,10 @@ class ControllerService:
     """This service runs on each controller peer. It answers the requests to the controllers, and while its peer leads, it
     carries out the changes of the configuration. It implements `shardkv.peer.host.Service`.
 
-    `group` and `machine` are the peer's Raft node and the state machine that holds the records. `not_leader(leader)` makes
-    the reply that redirects a client. `on_event` gets events for the peer's log, and `log` gets the internal errors of
-    requests (`shardkv.failures.contain`). `Controller` describes the arguments that it shares with this class.
+    `group` and `machine` are the peer's Raft node and the state machine that holds the configuration and the controllers'
+    other records. `not_leader(leader)` makes the reply that redirects a client. `on_event` gets events for the peer's
+    log, and `log` gets the internal errors of requests (`shardkv.failures.contain`). `Controller` describes the arguments
+    that it shares with this class.
     """
 
     def __init__(
@@ -222,8 +223,9 @@ class ControllerService:
     # --- requests ----------------------------------------------------------------------------------------------------
 
     def on_request(self, call: Call) -> None:
-        """Take a call to one of the controllers' methods, whose only argument is a tuple of `shardkv.ctrler.request_types`.
-        The reply is sent at once, or later by another task. Any other call is refused as an unknown method."""
+        """Handle a client's call to the controllers, such as a join or a query. The call's only argument must be one of
+        the named tuples in `shardkv.ctrler.request_types`, which says what is asked for. The reply is sent at once, or
+        later by another task. Any other call is refused as an unknown method."""
         match call.args:
             case [request] if isinstance(request, ChangeRequest):
                 self._enqueue(request, call)
@@ -233,8 +235,9 @@ class ControllerService:
                 refuse_unknown(call)
 
     def _take_direct(self, request: DirectRequest, call: Call) -> None:
-        """Handle a request that does not wait in the queue. The most frequent ones are answered from this peer's own state.
-        Each other request gets a task, if this peer leads."""
+        """Handle a `request` that need not wait for running changes of the configuration, such as a query or a cancel.
+        The reply goes to `call`. The most frequent kinds are answered straight from this peer's state. For any other
+        kind, the leader starts a task, and a follower redirects the client."""
         sender = call.request
         if isinstance(request, Query) and request.num is None:
             self._query(call)
@@ -257,7 +260,7 @@ class ControllerService:
 
     def _not_leader(self, leader: int | None) -> list[Any]:
         """Make the reply that redirects a client to the peer `leader`, or says that no leader is known. Controllers that
-        come from a rebuild add their epoch, so that clients can tell them from the old ones
+        have replaced lost ones add their epoch (generation number), so that clients prefer them if the old ones come back
         (`shardkv.client.controller_caller`)."""
         epoch = self.past(self.group.view).epoch
         return [*self._to_leader(leader), epoch] if epoch else self._to_leader(leader)
@@ -297,24 +300,27 @@ class ControllerService:
         return unpack_repairs(_record(self.machine, view, REPAIRS))
 
     def past(self, view: ReadTxn) -> OwnPast:
-        """Return the controllers' epoch, the generation number that a rebuild raises, from this view of the peer's state.
-        The epoch is 0 if there is no configuration yet, or if the records are damaged."""
+        """Return an `OwnPast` with the controllers' epoch, read from this `view` of the peer's stored state. The epoch is
+        the controllers' generation number. It rises when controllers that have lost their data are rebuilt, so that the
+        old ones can be shut out. It is 0 if there is no configuration yet, or if the stored values are damaged."""
         with suppress(CodecError):
             if _record(self.machine, view, CURRENT) is not None:
                 return OwnPast(self._repairs(view).epoch)
         return OwnPast()
 
     def broken(self) -> str:
-        """Describe which of the leader's own jobs fail because of a bug, for the peer's health. The text is empty if none
-        does."""
+        """Describe the background jobs of the leading controller, such as deleting moved shards, whose last run failed
+        because of a bug. The text goes into the peer's health report, and is empty if there is no such job."""
         return "; ".join(f"it cannot {work}: {why}" for work, why in self._bugs.items())
 
     def _standing(self, request: GetStanding, view: ReadTxn) -> list[Any]:
-        """Make the reply to a peer's regular STANDING request: the controllers' epoch, the number of the configuration,
-        whether the peer's group is retired, and the access tokens. If the peer says that its group has held shards,
-        remember that.
+        """Make the reply to a STANDING request, by which each peer regularly asks the controllers for news. The reply is
+        read from `view`, a snapshot of this controller's state. It has the controllers' generation number (epoch), the
+        number of the configuration, whether the asking peer's group was given up forever, and the access tokens.
 
-        The reply is never BAD_REQUEST, from which peers would conclude that the controllers run an earlier release.
+        If the peer says that its group has held shards, this is remembered: it shows controllers without data that the
+        cluster is not new. The reply is never BAD_REQUEST, from which peers would conclude that the controllers run an
+        earlier release.
         """
         gid = request.gid
         if request.addresses is not None:
@@ -330,7 +336,8 @@ class ControllerService:
         return [int(Code.OK), repairs.epoch if num else 0, num, gid in repairs.retired, grants, *digest]
 
     def _enqueue(self, request: ChangeRequest, call: Call) -> None:
-        """Put a request for a change into the queue, if this peer leads. The reply follows when the change has ended."""
+        """Queue a `request` for a change of the configuration, such as a join. The client's `call` gets its reply when
+        the change has ended. It gets an error reply at once if this peer is not the leader, or if the queue is full."""
         if not self.group.is_leader():
             call.reply(self._not_leader(self.group.leader()))
             return
@@ -348,14 +355,19 @@ class ControllerService:
             self._wake.set()
 
     def _finish_queued(self, queued: QueuedChange[Call], reply: list[Any]) -> None:
-        """Remove a change that was running or being cancelled from the queue, and send `reply` to all calls for it."""
+        """Remove a change of the configuration from the leader's queue, after it has run or was cancelled. Send `reply`
+        to every call that waits for it; there may be several, because clients repeat their requests."""
         self._queue.finish(queued)
         for call in queued.calls:
             call.reply(reply)
 
     async def _serve(self, request: DirectRequest, call: Call) -> None:
-        """Answer a request that is not a change, also while a change runs. It gets a reply even if this peer stops leading:
-        an unanswered request counts against its token for as long as its connection lasts."""
+        """Answer a `request` that need not wait for running changes of the configuration, such as one for the status, and
+        send the reply to `call`.
+
+        If this peer stops leading meanwhile, the client is told to ask again. A reply must always be sent, because each
+        access token may have only a limited number of unanswered requests.
+        """
         reply = error(Code.MAYBE, REPLACED)
         try:
             reply = await self._guarded(partial(self._answer, request), call)
@@ -364,7 +376,9 @@ class ControllerService:
             self._serving[call.request.token] -= 1
 
     async def _answer(self, request: DirectRequest) -> list[Any]:
-        """Do what a request outside the queue asks for, and return its reply. `_guarded` turns exceptions into replies."""
+        """Do what `request` asks for, and return the reply for the client. This handles the requests that need not wait
+        for running changes of the configuration, such as a query or a cancel. The caller turns exceptions into error
+        replies."""
         controller = self.controller
         match request:
             case Query(num):
@@ -426,8 +440,13 @@ class ControllerService:
         return [int(Code.OK)]
 
     async def _take_members(self, report: ReportMembers) -> None:
-        """Store the addresses that a group's leader reports, and forget those of removed peers. Leaders repeat this,
-        so a report is compared with this peer's own state: one without news must not wake idle controllers."""
+        """Store the peers' addresses that a group's leader reports, and forget the addresses of peers that were removed
+        from that group.
+
+        Leaders repeat their reports, and most have no news. So if this controller is known to be up to date, it compares
+        the report with its local copy of the stored addresses. A read that a majority confirms would wake the idle
+        controllers each time.
+        """
 
         def was_removed(peer: int) -> bool:
             return peer < report.next_peer and peer not in report.members
@@ -436,7 +455,9 @@ class ControllerService:
         await directory.report(report.gid, report.addresses, newest=not self._state_is_current, removed=was_removed)
 
     async def _overview(self) -> list[Any]:
-        """Return the reply to OVERVIEW, whose fields `shardkv.ctrler.api.Overview` describes."""
+        """Return the reply to an OVERVIEW request, by which tools ask what the controllers know besides the
+        configuration. It has the groups' addresses, and any unfinished work such as the restore of a backup.
+        `shardkv.ctrler.api.Overview` describes the fields."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         pending, without_identity = (
             await self.controller.pending_rebuild_or_restore(),
@@ -449,14 +470,19 @@ class ControllerService:
         return [int(Code.OK), pending, source, peers, without_identity]
 
     async def _posted_repairs(self) -> list[Any]:
-        """Return the reply to REPAIRS: the rebuilds and recoveries that run or have ended, and the retired groups."""
+        """Return the reply to a REPAIRS request, which asks what was done after disasters. It lists the rebuilds of lost
+        controllers and the recoveries of lost groups' shards that have begun, and the groups that were given up forever."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         posted = self.controller.repairs().until((state.running.config if state.running else state.current).num)
         return [int(Code.OK), [list(repair) for repair in posted.made], sorted(posted.retired)]
 
     async def _cancel(self, wanted: int | bytes, accept_loss: bool) -> int:
-        """Cancel the change that `wanted` names, by its number (an int) or by its request id (bytes). Returns the change's
-        number, or 0 if it had not begun. Repeating the call gives the same answer, and has no further effect."""
+        """Cancel the change of the configuration that `wanted` names, by its number (an int) or by its request id
+        (bytes). Returns the change's number, or 0 if it had not begun. Repeating the call gives the same answer, and has
+        no further effect.
+
+        With `accept_loss`, a shard returns to its old group even if its unreachable new group may have accepted writes.
+        """
         state = await self.controller.read_state()
         if isinstance(wanted, int):
             last = state.running.config if state.running else state.current  # a recovery may skip numbers
@@ -471,8 +497,13 @@ class ControllerService:
         return num
 
     async def _cancel_request(self, request_id: bytes) -> int:
-        """Cancel the change of a request that is not the running change. Returns 0 if the change had not begun, and its
-        number if it has ended already. Raises `Refused` for an unknown request, and `Maybe` if the client must ask again."""
+        """Cancel the change of the configuration that a client asked for with this request id. The caller has checked
+        that it is not the running change. Returns 0 if the change had not begun. If it has ended already, nothing is
+        cancelled, and the result is the number of its configuration.
+
+        Raises `Refused` for an unknown id. Raises `Maybe` if the change is just beginning or being cancelled, so that the
+        client must ask again.
+        """
         outcome = await self.controller.records.outcome_of(request_id)
         if outcome is not None:
             return outcome.num
@@ -487,7 +518,9 @@ class ControllerService:
         return 0
 
     async def _cancel_waiting(self, queued: QueuedChange[Call]) -> None:
-        """Cancel a change that waits in the queue. The outcome is stored first, since its client may ask the next leader."""
+        """Cancel a change of the configuration that waits in the leader's queue, and tell its clients so. The
+        cancellation is stored before they get the reply. Otherwise a client could repeat its request to the next leader,
+        which would carry out the change."""
         reply = error(Code.MAYBE, REPLACED)
         self._queue.start_cancel(queued)
         try:
@@ -510,7 +543,9 @@ class ControllerService:
         return RequestState.WAITS if waits else RequestState.UNKNOWN, 0, ""
 
     async def _status(self) -> dict[str, Any]:
-        """Collect the dictionary of the reply to STATUS. The docstring of `shardkv.ctrler.api` describes its keys."""
+        """Collect the dictionary that `shardkv ctrl status` shows: the numbers of the current and the next configuration,
+        the progress of moving shards, the old copies that are left to delete, and the changes that wait. The docstring of
+        `shardkv.ctrler.api` describes each key."""
         status = await self.controller.status()
         pending = "" if status.next else PENDING_WORK_TEXT.get(await self.controller.pending_rebuild_or_restore(), "")
         now = trio.current_time()
@@ -620,9 +655,12 @@ class ControllerService:
         return number_of(reply)
 
     async def _with_cleanup(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
-        """Run `work` and return its reply or error reply, as `_guarded` does. Meanwhile, keep cleaning up after earlier
-        changes. A change may wait for hours, and a group that comes back must soon be told which shards to delete or to
-        serve again."""
+        """Run `work` and return its reply, or an error reply if it raises. `what` is the client's call or the name of the
+        background job that the work is for, for the log.
+
+        Meanwhile, keep telling groups to delete shards that earlier changes moved away, or to serve shards again whose
+        move was cancelled. `work` may wait for hours, and a group that comes back must be told these things soon.
+        """
 
         async def clean() -> None:
             while True:
@@ -643,8 +681,9 @@ class ControllerService:
 
     async def _identify(self, deadline_s: float) -> list[Any]:
         """Give an identity to each group of the configuration that has none yet (`shardkv.ctrler.identities`), and return
-        an OK reply. A group usually gets its identity with its first shard, so this is needed only after an upgrade, a
-        rebuild or a restore."""
+        an OK reply. A group's identity is a random number that tells it from another group that was started with the same
+        group number. Each group has `deadline_s` seconds to answer. A group usually gets its identity with its first
+        shard, so this is needed only after an upgrade, a rebuild of lost controllers, or the restore of a backup."""
         if gids := await self.controller.directory.groups_without_identity():
             await with_each(gids, lambda gid: self.controller.directory.identify(gid, deadline_s))
         return [int(Code.OK)]
@@ -655,8 +694,9 @@ class ControllerService:
         return [int(Code.OK), clean]
 
     async def _change(self, queued: QueuedChange[Call]) -> bool:
-        """Carry out one queued change, and reply to all calls that asked for it. If the work is interrupted, they are told
-        to ask again. Returns False if the change may still be unfinished."""
+        """Carry out one queued change of the configuration, and reply to all calls that asked for it. If the work is
+        interrupted, their clients are told to ask again. Returns False if the outcome is unknown, so that the caller must
+        look for an unfinished change in the store; otherwise True."""
         reply = error(Code.MAYBE, REPLACED)
         try:
             reply = await self._with_cleanup(partial(self._carry_out, queued.request), queued.calls[0])
@@ -712,8 +752,14 @@ def _withdraw(name: str, grants: dict[str, Grant]) -> None:
 
 
 def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False) -> None:
-    """Create the data directory of a new controller peer, as `settings` describe it. `recover_to` and `forming` are passed
-    on to `create_peer`. Raises `CannotOpen` if the directory exists already."""
+    """Create the data directory of a new controller peer, as `settings` describe it. Raises `CannotOpen` if the directory
+    exists already.
+
+    By default the peer can vote at once, which is only safe if its whole group is created together. With `forming`, it
+    can vote only when the other peers have agreed. With `recover_to`, it replaces a peer whose disk is lost, and
+    `recover_to` is the log position at which the group has accepted it. A single controller without Raft ignores both
+    arguments.
+    """
     if settings.is_kvsrv:
         create_kvsrv(settings, KvMachine())
     else:
@@ -753,8 +799,8 @@ def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCalle
 async def run_controller(
     settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
 ) -> None:
-    """Run a controller peer with these settings, until `stop` is set. `on_event` gets the events for the peer's log. A
-    simulation passes `hardware` to replace the real machine."""
+    """Run a controller peer with these settings, until `stop` is set. `on_event` gets the events for the peer's log.
+    Leave out `hardware` to run on the real machine; tests pass a simulated one."""
 
     def make_service(replica: Replica, server: GroupServer) -> ControllerService:
         return ControllerService(

@@ -24,9 +24,13 @@ FRESH_S = 10.0
 
 
 class ShardSizes:
-    """This asks the old groups of a change how large their shards are, and caches the answers. The sizes are only
-    estimates, and no safety depends on them. While a group is unreachable, `stored` is asked whether the change still
-    runs."""
+    """This asks groups how large the shards are that they must hand over, and caches the answers. A shard's size decides
+    whether it is copied while clients use it, or simply taken out of service for its move. A wrong size can slow a move
+    down, but loses no data.
+
+    While a group is unreachable, `stored` is asked whether the change of the configuration that moves the shards still
+    runs.
+    """
 
     def __init__(self, stored: StoredChange) -> None:
         self._stored = stored
@@ -38,8 +42,8 @@ class ShardSizes:
         """Return the size and the state of a shard at `group`, from the cache if that is fresh. Returns None if the peer
         that answered does not hold the shard, for example because it lags.
 
-        This waits for an unreachable group. Meanwhile it raises `ChangeOver` if the change ends, and `ChangeOutdated` if
-        the change is cancelled or the group gets new addresses.
+        This waits for an unreachable group. Meanwhile it raises `ChangeOver` if the change of the configuration that
+        moves the shard ends, and `ChangeOutdated` if the change is cancelled or the group gets new addresses.
         """
         async with self._turns[group.gid]:
             if trio.current_time() >= self._until.get(group.gid, -inf):

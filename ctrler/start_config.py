@@ -21,7 +21,7 @@ from shardkv.store.overlay import Overlay
 
 def config_after(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | None]:
     """Work out which configuration a controller has once the log `entries` are applied to its stored `state`. Returns the
-    number of the current configuration, and the number of the running change or None.
+    number of the current configuration, and the number of the configuration that an unfinished change leads to, or None.
 
     The entries are applied only in memory, and `state` stays as it is. The peer applies them for real later in its start,
     possibly together with entries from a leader. This implements `shardkv.raftlog.recovery.ConfigAfter`.

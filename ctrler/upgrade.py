@@ -60,9 +60,10 @@ async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_
 
 
 async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) -> None:
-    """Raise the feature level of the controllers (`own`) to `level`, and then that of these groups. No change of the
-    configuration may run meanwhile. Raises `Maybe` if the upgrade must be asked for again, and `Refused` if the controllers
-    or some groups stay at a lower level; the message names them."""
+    """Raise the feature level of the controllers to `level`, and then that of these groups. The feature level is the
+    version of the rules by which peers apply their Raft logs. `own` reads and raises the level of the controllers' Raft
+    group. No change of the configuration may run meanwhile. Raises `Maybe` if the upgrade must be asked for again, and
+    `Refused` if the controllers or some groups stay at a lower level; the message names them."""
     OWN.begin.reach()
     try:
         await own.raise_to(level)
@@ -73,8 +74,9 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
 
 
 def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
-    """Turn a group's reply to PEER_UPGRADE into a message that says why the group cannot take the feature `level`. Returns
-    "" if the reply says that it has taken it."""
+    """Turn a group's `reply` to the request to raise its feature level to `level` into an error message that says why it
+    cannot. The feature level is the version of the rules by which peers apply their Raft logs. Returns "" if the reply
+    says that the group has taken the level."""
     if reply.code is Code.OK:
         return ""
     why = reason_of(reply) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"

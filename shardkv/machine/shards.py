@@ -80,7 +80,9 @@ class State(IntEnum):
 
 
 class Event(Enum):
-    """An event is a request by which a controller asks a group to change the state of a shard."""
+    """An event is a kind of request by which a controller asks a group to change the state of a moving shard. FREEZE
+    stops serving it, CHUNK adds a part to an incoming copy, and INSTALL serves that copy. DELETE drops a copy that is not
+    served, REVOKE also drops one that is, and KEEP serves the shard again after a cancelled move."""
 
     FREEZE = auto()
     CHUNK = auto()
@@ -91,8 +93,9 @@ class Event(Enum):
 
 
 class Relation(Enum):
-    """This says whether the configuration number in a request is lower than, equal to or higher than the one in the shard's
-    record."""
+    """This says whether a controller's request about a shard is outdated, belongs to the shard's latest move, or begins a
+    later one. It compares the configuration number in the request with the highest one that the group has stored for that
+    shard: LOWER, SAME or HIGHER."""
 
     LOWER = "<"
     SAME = "="
@@ -100,7 +103,9 @@ class Relation(Enum):
 
 
 class Action(Enum):
-    """An action says how a group changes a shard in response to a controller's request, and what it replies."""
+    """An action says what a group does when a controller sends it a step of a shard's move, such as to stop serving the
+    shard or to delete it. It covers both the change to the shard and the reply. `TABLE` chooses the action from the
+    shard's state and the request."""
 
     STALE = "stale"
     """The request is outdated. Change nothing, and reply STALE with the configuration number in the shard's record."""
@@ -191,14 +196,18 @@ TABLE[State.SERVING, Event.REVOKE, Relation.SAME] = Action.DELETE
 
 
 def relation(num: int, stored: int) -> Relation:
-    """Compare the configuration number `num` of a request with the number that is `stored` in the shard's record."""
+    """Return whether `num`, the configuration number in a controller's request about a shard, is lower than, equal to or
+    higher than `stored`, the highest number that the group has stored for that shard. A lower number means that the
+    request is outdated."""
     if num == stored:
         return Relation.SAME
     return Relation.LOWER if num < stored else Relation.HIGHER
 
 
 def draw() -> str:
-    """Return the table of a shard's transitions as aligned text, with a column for each kind of request."""
+    """Return the rules by which a group answers a controller's requests about a shard, as a text table for people to
+    read. Each row is a state of the shard, together with whether the request's configuration number is lower than, equal
+    to or higher than the stored one. Each column is a kind of request, and each cell names the group's action."""
     heads = ["state", "num", *(event.name.lower() for event in Event)]
     lines = [heads]
     for state in State:
@@ -263,7 +272,9 @@ def recorded(txn: ReadTxn) -> list[int]:
 
 
 def scope_of(shard: int, record: ShardRecord) -> bytes:
-    """Return the key prefix under which the rows and the client sessions of the shard's present copy are stored."""
+    """Return the key prefix under which a group stores a shard's rows and client sessions (which detect repeated
+    requests). It consists of the shard's number and of the number of its present copy, from `record`. So a new copy of
+    the shard never mixes with leftovers of an earlier one."""
     return _SCOPE.pack(shard, record.incarnation)
 
 

@@ -94,8 +94,9 @@ class Cluster(ABC):
         """
 
     def sweep_from_here(self) -> None:  # noqa: B027
-        """Mark the end of the test's preparation. `sim_cluster_sweep`, which runs a test again with a crash at each point,
-        then crashes peers only after this call. Real peers are never swept, so for them the call does nothing."""
+        """Mark the end of the test's preparation, so that a sweep injects no crashes before this call. A sweep (the
+        fixture `sim_cluster_sweep`) runs a simulated test many times, and crashes a peer at a different point each time.
+        With real processes, the call does nothing."""
 
     def workload(self, *, limit_s: float = 30.0) -> AbstractAsyncContextManager[CheckingClients]:
         """Run clients in the background that check the cluster's answers: `async with cluster.workload() as load`. While
@@ -130,10 +131,11 @@ class Cluster(ABC):
 
     async def settle(self, *gids: int, limit_s: float = 30.0) -> None:
         """Wait until the groups `gids`, or all groups, have caught up: each running peer that can reach its leader has
-        stored the leader's changes. The call ends no fault, and fails if one of the groups has no leader within `limit_s`.
+        applied the leader's log and stored the result on disk. The call does not undo any fault that the test has
+        injected, and fails if one of the groups has no leader within `limit_s`.
 
-        Without `gids`, it first waits until a running change of the configuration has ended, unless the controllers' leader
-        is cut off from another group's leader. Clients may go on writing: their later writes are not waited for.
+        Without `gids`, it first waits until a running change of the configuration has ended, unless the controllers'
+        leader is cut off from another group's leader. Clients may go on writing: their later writes are not waited for.
         """
         __tracebackhide__ = True
         for gid in gids:
@@ -250,9 +252,9 @@ class Cluster(ABC):
         point)`. `docs/testing/crash-points.md` lists the points. Leaving the block waits until the peer has crashed, at
         most `limit_s` seconds.
 
-        The peer dies when it reaches the point for the `occurrence`-th time, counted from now or from its latest start. The
-        peer may be down now: then `start` it in the block. Raises `ClusterError` if there is no such peer or point, or if
-        the peer does not reach the point.
+        The peer dies when it reaches the point for the `occurrence`-th time, counted from this call, or from the peer's
+        latest start if it is started inside the block. The peer may be down now: then `start` it in the block. Raises
+        `ClusterError` if there is no such peer or point, or if the peer does not reach the point.
         """
         return self._faults.must_enter("crash_at", partial(self._crash_at, name, point, occurrence, limit_s))
 
@@ -379,7 +381,8 @@ class Cluster(ABC):
 
     async def disk_error(self, name: str) -> None:
         """Make each commit to the disk of a running peer fail, until `heal_disk` is called. The peer therefore exits when
-        it next writes. If it never writes, the fault has had no effect, and a test with `shardkv_both` fails."""
+        it next writes. If it never writes, the fault has had no effect, and a test that uses the fixture `shardkv_both`
+        fails for that reason."""
         __tracebackhide__ = True
         with self._fault("disk_error", name, is_up=True):
             has_failed = self._watch_disk_error(name)
@@ -513,9 +516,10 @@ class Cluster(ABC):
     async def snapshot(self, gid: int, limit_s: float = SNAPSHOT_S) -> None:
         """Make each running peer of a group write a snapshot and compact its log, and wait until that is durable.
 
-        The group first commits an empty entry. So a peer that is down now has to install the snapshot after its next start.
-        Peers that are paused, are cut off from the leader, or crash during the call, are left out. Raises `ClusterError`
-        if no peer is running, or after `limit_s`, for example because the group has no majority.
+        The group first commits an empty entry, so that the snapshot is newer than the log of any peer that is down now.
+        Such a peer then has to install the snapshot after its next start. Peers that are paused, are cut off from the
+        leader, or crash during the call, are left out. Raises `ClusterError` if no peer is running, or after `limit_s`,
+        for example because the group has no majority.
         """
         __tracebackhide__ = True
         _limit(limit_s)
@@ -589,10 +593,12 @@ class Cluster(ABC):
 
     @contextmanager
     def _fault(self, call: str, name: str, *, is_up: bool | None = None, named: bool = True) -> Iterator[None]:
-        """Wrap the injection of one fault: check that it is possible, and record it for the test's report.
+        """Wrap the code that injects one fault, in a `with` block: check that the fault is possible, and record it for
+        the test's report.
 
-        The peer `name` must exist. It must be up if `is_up` is true, and down if `is_up` is false. The report shows `call`,
-        followed by the peer's name if `named` is true, and marks the line as not finished if the block raises.
+        The peer `name` must exist. It must be up if `is_up` is true, and down if `is_up` is false. `call` is the fault's
+        text in the report, such as "kill", and is followed by the peer's name if `named` is true. If the block raises,
+        the report marks the fault as not finished.
         """
         __tracebackhide__ = True
         self._need_peer(name)
@@ -666,21 +672,25 @@ class Cluster(ABC):
 
     @abstractmethod
     def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
-        """Make the peer crash when it reaches `point` for the `occurrence`-th time, for as long as the block runs. If the
-        crash has happened, the peer has exited by the time that the block is left."""
+        """Return an async context manager during whose block the peer `name` crashes when it reaches the named `point` in
+        its code for the `occurrence`-th time. It gives a `Trap`, which tells whether the crash has happened. If it has,
+        the peer has exited by the time that the block is left."""
 
     @abstractmethod
     def _cut(self, cuts: Cuts) -> None:
-        """Make `cuts` the network's only faults, and remember them in `_cuts`."""
+        """Replace all faults of the network by `cuts`, which says which peers are cut off from each other and which links
+        are slow. Implementations also keep the value in `self._cuts`."""
 
     @abstractmethod
     def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
-        """Make `faults`, by peer name, the only faults of disks, and remember them in `_disk_faults`. They stay in force
-        when a peer restarts."""
+        """Replace all faults of the peers' disks by `faults`, which says for each peer's name whether its disk is slow,
+        full or failing. The faults stay in force when a peer restarts. Implementations also keep the value in
+        `self._disk_faults`."""
 
     @abstractmethod
     def _watch_disk_error(self, name: str) -> Callable[[], bool]:
-        """Return a function that tells whether `disk_error` has made a commit of this peer fail since this call."""
+        """Begin to watch the disk of the peer `name` for writes that fail because the test has called `disk_error`.
+        Returns a function that tells whether such a write has happened since the watch began."""
 
     @abstractmethod
     def _has_disk(self, name: str) -> bool: ...

@@ -39,5 +39,6 @@ class Trap(Protocol):
     """A trap crashes one peer once, when the peer reaches one named point in its code."""
 
     def has_struck(self) -> bool:
-        """Return whether the peer has crashed at the trap's point. The peer may have been started again since."""
+        """Return whether the peer that this trap was set for has reached the chosen point in its code, and has crashed
+        there. The peer may have been started again since."""
         ...

@@ -57,7 +57,9 @@ class FaultLog:
         self._calls: deque[tuple[Coroutine[Any, Any, Any], str]] = deque()
 
     def tell(self, mistakes: Iterable[str]) -> None:
-        """Report these mistakes to the test, if there are any: raise `WrongCall` if the log is strict, and warn otherwise."""
+        """Report mistakes in a test's use of its cluster, such as an injected fault that had no effect. Each mistake is
+        one sentence. If there are any, this raises `WrongCall` if the log was created with `strict=True`, and issues a
+        warning otherwise."""
         __tracebackhide__ = True
         if (text := "\n".join(mistakes)) and self.strict:
             raise WrongCall(text)
@@ -65,8 +67,9 @@ class FaultLog:
             warnings.warn(text, stacklevel=2)
 
     def at_end(self) -> list[str]:
-        """Return the mistakes that have not been reported to the test yet, one sentence each. Call this when the test has
-        ended, because only then is it certain that a call will never be awaited or a block never entered."""
+        """Return the test's mistakes that have not been reported yet, one sentence each. A mistake is a fault that had no
+        effect, for example because the test forgot `await` or `async with`. Call this when the test has ended, because
+        only then is it certain that a call will never be awaited or a block never entered."""
         mistakes, self.missed = [*self.missed, *self._blocks.values()], []
         for call, text in self._calls:
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:

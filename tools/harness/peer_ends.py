@@ -28,10 +28,11 @@ class PeerEnd(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """This holds what a peer has logged between one start and the next.
+    """This holds the part of a peer's log file that one process wrote, from its start until the peer's next start.
+    `events` are the structured lines, and `text` the other lines, such as those of a traceback.
 
-    The process was started when the log file's size was above `after` and at most `upto` bytes. `events` are the structured
-    lines, and `text` the other lines, such as those of a traceback.
+    `after` and `upto` are byte offsets that match this part to a process that the test has started. When that process was
+    started, the file's size was above `after` and at most `upto`.
     """
 
     after: int
@@ -43,8 +44,9 @@ class _Run(NamedTuple):
 def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], str]) -> Iterator[PeerEnd]:
     """Read the log file of a real peer, and yield each exit that was not simply a kill or stop by the test.
 
-    `ended_by_test` says how the test has ended processes. Its keys are a peer's name and the size of the log file when that
-    process was started.
+    `ended_by_test` says how the test has ended each process that it killed or stopped. All processes of one peer append
+    to the same log file, so a key identifies a process by the peer's name and the file's size when the process was
+    started.
     """
     if not process.log_file.exists():
         return

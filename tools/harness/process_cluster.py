@@ -113,7 +113,11 @@ class ProcessCluster(Cluster):
         return self._local.addresses(gid)
 
     async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
-        """Start the peers that are down, and wait until each group has a leader."""
+        """Start the peers that are down, and wait until each group has a leader.
+
+        Pass `cluster.layout`, the description of the groups and peers that the cluster was created with, as `layout`.
+        `limit_s` limits the wait, in seconds.
+        """
         return await self._local.up(layout, limit_s)
 
     def _gids(self) -> list[int]:
@@ -211,8 +215,9 @@ class ProcessCluster(Cluster):
 
     @asynccontextmanager
     async def _starting(self, name: str) -> AsyncIterator[None]:
-        """Wrap the start of a peer. Only one task at a time may be inside, because a start holds the lock of the cluster's
-        directory. A start that fails because the peer has crashed at a point of `crash_at` raises no error."""
+        """Wrap the code that starts the peer `name`, in an `async with` block. Only one task at a time may be inside,
+        because a start holds the lock of the cluster's directory. If the start fails because the peer hits a crash that
+        the test has planned with `crash_at`, the error is suppressed."""
         waiting = self._waiting_traps(name)
         try:
             async with self._turn:

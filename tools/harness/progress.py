@@ -36,8 +36,8 @@ class Progress(NamedTuple):
 def followed_leader(group: Mapping[str, Progress], reaches: Callable[[str, str], bool]) -> str | None:
     """Return the name of the leader that can reach a majority of voters in its own term, or None if there is none.
 
-    `group` has the progress of the group's running peers, by name. `reaches(a, b)` tells whether the network connects two
-    peers.
+    `group` has the Raft role, term and known voters of each of the group's running peers, by name. `reaches(a, b)` tells
+    whether the network connects two peers.
     """
     for name, progress in group.items():
         reachable = [

@@ -24,15 +24,18 @@ peer is done, and the index of the peer's last log entry."""
 async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Compact, limit_s: float) -> None:
     """Make each running peer of group `gid` write a snapshot and compact its log, and wait until all have done so.
 
-    `running()` returns the names of the group's peers that are neither down nor paused, and `compact` sends the request to
-    one of them. Raises `ClusterError` if no peer runs, or after `limit_s` seconds.
+    `running()` returns the names of the group's peers that are neither down nor paused, and `compact(name, index,
+    prepare)` asks one of them to compact its log up to `index`, or with `prepare` only whether it has applied that entry.
+    It returns whether that peer is done, and its last log index. Raises `ClusterError` if no peer runs, or after
+    `limit_s` seconds.
     """
     __tracebackhide__ = True
     if not (waiting := running()):
         raise ClusterError(f"group {gid} cannot write a snapshot: none of its peers is running")
 
     async def until_all_done(index: int, *, prepare: bool) -> int:
-        """Repeat the request until every running peer says that it is done. Return the last index of the longest log."""
+        """Ask each running peer to compact its log up to `index`, or with `prepare` only whether it has applied that
+        entry. Repeat until all say that they are done, and return the last index of the longest log."""
         while True:
             answers = {name: await compact(name, index, prepare) for name in running()}
             if not (late := [name for name, (done, _) in answers.items() if not done]):

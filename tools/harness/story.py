@@ -23,11 +23,12 @@ SET_UP = ("leader", "in-force")
 
 
 def story_lines(folder: Path, own: Iterable[tuple[int, str, str]], ready_ms: int) -> list[str]:
-    """Return the lines of a failed test's timeline, in order of time.
+    """Return the lines of a failed test's timeline, which merges what the test did with what its peers have recorded,
+    such as elections.
 
-    `folder` holds the peers' directories, from which their events are read. `own` are the test's events, each with the wall
-    time in ms, who acted, and the text. `ready_ms` is the wall time at which the test got its cluster; most earlier events
-    are left out.
+    `folder` holds the peers' directories, from which their events are read. `own` are the test's events, each with the
+    wall time in ms, who acted, and the text. `ready_ms` is the wall time at which the test got its cluster; most earlier
+    events are left out.
     """
     timeline = [Event(time_ms, who, 0, "test", 0, text) for time_ms, who, text in own]
     try:

@@ -46,7 +46,8 @@ NOTHING = "no operation of the workload succeeded"
 
 
 class Target(Protocol):
-    """This protocol lists the parts of a `Cluster` that the workload's clients use."""
+    """This protocol lists the parts of a test's `Cluster` that `checking_clients` needs. That function runs clients in
+    the background while the test injects faults, and checks their answers."""
 
     _faults: FaultLog
     _service: bool
@@ -84,8 +85,8 @@ class CheckingClients:
         return trio.current_time() - self._began
 
     async def _operate(self, client: str, op: str, key: bytes) -> bool:
-        """Let the named client do one "get" or "put" on `key`, and record it in the history. Return whether it got a
-        definite answer."""
+        """Let the named client do one "get" or "put" on `key`, and record the operation and its result, to be checked for
+        linearizability later. Return whether it got a definite answer: success, or that the key does not exist."""
         kv, value = self._clients[client], b"%d" % next(self._values) if op == "put" else None
         number = self.history.begin(client, op, key, self._now(), value=value)
         result, version = "ok", None
@@ -129,8 +130,12 @@ class CheckingClients:
         return bool(answers)
 
     async def _work(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
-        """Let all clients get and put their keys until `_finish` stops them. Each client does at least one operation on
-        each key, and finishes the one that it has begun."""
+        """Let each background client get and put the test keys, one in each shard, until `_finish` tells them to stop.
+        Meanwhile, keep reading the configuration from the controllers.
+
+        Each client does at least one operation on each key, and finishes any that it has begun. `rng` chooses the
+        operations and the pauses, and `task_status` is told when the clients have been started.
+        """
         mean_pause_s = len(CLIENTS) * len(self._keys) / OPERATIONS_PER_S
 
         async def use(client: str, key: bytes) -> None:
@@ -162,10 +167,11 @@ class CheckingClients:
         self._waits_for.remove(shard)
 
     async def _on_all_keys(self, *steps: tuple[str, str]) -> None:
-        """Do the `steps` in order on every key, and repeat each step until it is answered. A step is a client's name and
-        "get" or "put".
+        """Do the `steps` in order on each of the test keys, of which there is one in each shard, and repeat each step
+        until it is answered. A step is a client's name and "get" or "put".
 
-        Meanwhile the configuration is read twice, so that each controller's answer is compared with the newest one.
+        Meanwhile the configuration is read twice, so that the second round can reveal a controller that answers with an
+        older configuration than the first round found.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._until_answered, None, self._read_configuration, self._read_configuration)
@@ -173,8 +179,8 @@ class CheckingClients:
                 nursery.start_soon(self._until_answered, shard, *(partial(self._operate, *step, key) for step in steps))
 
     async def _prepare(self, prefix: bytes) -> None:
-        """Choose one key with this prefix in each shard and write it, so that even the first fault has acknowledged writes
-        to lose."""
+        """Choose one test key in each shard, beginning with `prefix`, then write it and read it back. This happens before
+        the test injects faults, so that the checks can notice if even the first fault loses an acknowledged write."""
         await self._until_answered(None, self._read_configuration)
         assert self._newest is not None
         shards, numbers = len(self._newest[0].current.shards), count()
@@ -186,16 +192,17 @@ class CheckingClients:
         await self._on_all_keys(("client-1", "put"), ("client-2", "get"), ("reader", "get"))
 
     async def _finish(self) -> None:
-        """Stop the clients and do the final operations. Each key is read, which reveals a lost write. It is then written
-        and read again, which reveals a stale read."""
+        """Stop the background clients, and do the last operations on their test keys. Each key is read, which reveals a
+        lost write. It is then written and read again by other clients, which reveals a stale read."""
         self._stopping.set()
         self._waits_for = {None, *range(len(self._keys))}  # if the time runs out now, none of them was checked
         await self._stopped.wait()
         await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
 
     def _check_interrupted(self, error: BaseException) -> None:
-        """Check the answers so far, when `error` has ended the workload's block early. Raise `AssertionError` if they are
-        wrong, and otherwise add a remark to the test's summary.
+        """Check the answers that the background clients have got so far, when `error` has ended the test's `async with
+        cluster.workload()` block early. Raise `AssertionError` if they are wrong, or if the block was cancelled before
+        any operation succeeded, and otherwise add a remark to the test's summary.
 
         The check is needed because the test may still pass: it may catch the error, or be cancelling a task.
         """
@@ -212,8 +219,9 @@ class CheckingClients:
         )
 
     def _unanswered(self, limit_s: float) -> str:
-        """Return a sentence that names the shards or controllers that did not answer the workload's first or last
-        operations within `limit_s`. Return "" if all have answered."""
+        """Return a sentence for an error message that names the shards or controllers that have not answered, or "" if
+        all have. This refers to the round of operations that the background clients do on every shard when they begin,
+        and again when they end. `limit_s` is the time that was allowed for the round, and only appears in the sentence."""
         shards = [shard for shard in self._waits_for if shard is not None]
         parts = ["the controllers"] if None in self._waits_for else []
         if shards:
@@ -249,11 +257,11 @@ def _last_seen(op: Op) -> float:
 
 
 def _contradicts(later: Routing, earlier: Routing) -> bool:
-    """Return whether the configuration that was read `later` is older than the one read `earlier`, or differs from it under
-    the same number.
+    """Return whether the configuration that was read `later` is older than the one read `earlier`, or differs from it
+    under the same number.
 
-    Answers from different epochs are not compared. Controllers from before a rebuild are known to answer with old
-    configurations, and clients ignore them.
+    Answers with different epochs (generation numbers of the controllers) never count as a contradiction. After lost
+    controllers were replaced, the old ones may come back with an old configuration, and clients ignore them.
     """
     if later._epoch != earlier._epoch:
         return False
@@ -262,9 +270,10 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 
 @asynccontextmanager
 async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[CheckingClients]:
-    """Run the checking clients for as long as the block lasts, and raise `AssertionError` at its end if their answers were
-    wrong. This implements `Cluster.workload`. The cluster has `limit_s` seconds to answer at the beginning, and again at
-    the end."""
+    """Run clients that read and write one key in each shard of `cluster` during the `async with` block, while a test
+    injects faults. At the end of the block, raise `AssertionError` if their answers were wrong, for example not
+    linearizable. This implements `Cluster.workload`. The cluster has `limit_s` seconds to answer at the beginning, and
+    again at the end."""
     __tracebackhide__ = True
     if type(limit_s) not in (int, float) or not limit_s > 0:
         raise WrongCall(f"limit_s={limit_s!r}: it must be a number of seconds above 0")
