@@ -16,6 +16,8 @@ version = release = VERSION
 html_title = f"shardkv {VERSION}"
 html_theme = "furo"
 html_show_copyright = False
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
 extensions = ["myst_parser"]
 
 root_doc = "README"
