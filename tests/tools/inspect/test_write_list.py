@@ -201,6 +201,34 @@ def test_the_list_says_what_it_lacks(accidents, tmp_path) -> None:
     assert "group 1: the list is NOT complete" in text(folder)
 
 
+def test_a_run_is_not_whole_without_a_group_that_had_shards_at_its_time(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many(dict.fromkeys(USERS, b"good"), check=True)
+        await cluster.client().delete_many(USERS, check=True)
+        await cluster.controller_client().leave([2], deadline_s=300)
+        await trio.sleep(11)
+        await cluster.client().put("later", b"good")
+
+    played(tmp_path, story)
+    assert [one["whole"] for one in listed(tmp_path)[0]] == [True, True, True]
+    shutil.rmtree(tmp_path / "server-2-0")
+    runs, end = listed(tmp_path)
+    assert [one["whole"] for one in runs] == [False, False, True] and "group 2" in end["limits"][-1]
+    key = text(tmp_path).split(" keys: ")[1].split()[0]  # one that group 1 has had all the time
+    assert "it may have begun earlier" in text(tmp_path, key)
+
+
+def test_a_run_in_another_range_is_no_neighbour(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many(dict.fromkeys([*USERS, "a", "b", "z"], b"good"), check=True)
+        for keys in (["a", "b"], ["a", "z"]):  # neither has a common prefix, but the second range includes the users
+            await cluster.client().put_many(dict.fromkeys(keys, b"new"), check=True)
+        await cluster.client().delete_many(USERS, check=True)
+
+    shown = text(played(tmp_path, story), USERS[0])
+    assert "overwrote 2 keys: a to z" in shown and "a to b" not in shown
+
+
 @pytest.mark.parametrize("words", [("key", "--prefix", "k"), ("--export", "file")])
 def test_options_of_the_other_form_are_refused(accidents, words) -> None:
     assert run("history", accidents, *words)[0] == 2

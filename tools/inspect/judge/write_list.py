@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from heapq import nlargest, nsmallest
+from itertools import pairwise
+from math import inf
 from operator import attrgetter
 from os.path import commonprefix
 from pathlib import Path
@@ -14,7 +16,7 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.mass_writes import mass_runs_of_key
 from shardkv.tools.inspect.ask.reader import Unreadable, read_each
-from shardkv.tools.inspect.ask.runs import RunList, WriteRun, list_runs
+from shardkv.tools.inspect.ask.runs import PAUSE_MS, RunList, WriteRun, list_runs
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
 from shardkv.tools.inspect.configs import Configuration
@@ -52,8 +54,6 @@ def write_list(path: Path, prefix: bytes, shards: int | None) -> RunList:
         found.limits.append("the writes of other groups: no controller was read, so the cluster may have more groups")
         for run in found.runs:
             run.whole = False
-    for gid in sorted({gid for config in known for gid in config.shards} - {0, *found.complete_after}):
-        found.limits.append(f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here")
     return found
 
 
@@ -85,6 +85,11 @@ def runs_of_peers(
             found.complete_after[group.gid], found.damaged = None, True
             for run in found.runs:
                 run.whole = False
+    left_ms = {gid: after.in_force_ms for config, after in pairwise(known) for gid in config.shards}
+    for gid in sorted(left_ms.keys() - {0, *groups}):
+        found.limits.append(f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here")
+        for run in found.runs:
+            run.whole &= (left_ms[gid] or inf) <= run.first_ms - PAUSE_MS
     return found
 
 
@@ -104,8 +109,8 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
     ranges, clients = {_range(run.prefix) for run in suspects} or {_range(key)}, {run.client for run in suspects}
 
     def is_neighbour(run: WriteRun) -> bool:
-        prefix = run.prefix
-        return run.client in clients or any(prefix.startswith(one) or one.startswith(prefix) for one in ranges)
+        lowest, highest = bytes.fromhex(run.lowest), bytes.fromhex(run.highest)
+        return run.client in clients or any(lowest[: len(one)] <= one <= highest for one in ranges)
 
     def distance_ms(run: WriteRun) -> int:
         gaps = (max(one.first_ms - run.last_ms, run.first_ms - one.last_ms) for one in wrote[-SHOWN:])
