@@ -87,11 +87,12 @@ def example_peer(directories: Sequence[Path]) -> Path:
 
 
 def rescued_copy(directory: Path) -> Path | None:
-    """The newest complete copy that this peer has made of its deleted files, if the peer still lacks one of those files."""
+    """The newest complete copy that this peer has made of its deleted files, unless that copy was put back or taken away.
+
+    The peer does not start while it has such a copy, because the other files in its directory may be older."""
     with suppress(OSError):
-        for copy in sorted(directory.glob(f"{RESCUED_PREFIX}*"), reverse=True)[:1]:
-            if any(not (directory / file.relative_to(copy)).exists() for file in copy.glob("*/data.mdb")):
-                return copy
+        if files := sorted(directory.glob(f"{RESCUED_PREFIX}*/*/data.mdb")):
+            return files[-1].parent.parent
     return None
 
 

@@ -22,11 +22,12 @@ from shardkv.peer.replica import FATAL_EXIT
 from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
 from shardkv.protocol import Method
 from shardkv.store import rescue as copying
-from shardkv.store.engine import StoreError
+from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import SEEMS_FULL
 from shardkv.store.stamp import Stamp
 from shardkv.tools.cluster import local
+from shardkv.tools.cluster.files.peer_directory import require_database
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
 from shardkv.tools.cluster.remote import peer_calls
@@ -95,6 +96,8 @@ async def test_a_peer_saves_its_databases_and_names_the_copy(tmp_path, accident)
         happen(peer.directory)
     (copy,) = peer.directory.glob("*rescue*")
     assert f"saved its data in {copy}." in peer.error and not peer.has_said("'stopped'")
+    with pytest.raises(CannotOpen, match=f"saved its data in {copy}"):  # what is in its directory now may be older
+        require_database(peer.settings)
     assert sorted(path.parent.name for path in copy.glob("*/data.mdb")) == ["log", "state"][store == "kvsrv" :]
 
 
@@ -228,11 +231,12 @@ def test_every_key_comes_back_from_the_copies_of_a_whole_group(in_a_folder):
     with shardkv.connect_sync(in_a_folder, deadline_s=LIMIT_S) as kv:
         assert {key: value for key, value, *_ in kv.scan()} == values
 
-    # One peer alone is replaced, and its copy stays where the peer has said.
+    # One peer alone is replaced, and its copy is set aside with the rest of its old disk.
     delete_databases(peers[0])
     copy = rescued_copy(peers[0])
     do("peer replace server-1-0")
-    assert (copy / "log/data.mdb").exists() and rescued_copy(peers[0]) is None
+    assert (in_a_folder / "server-1-0.replaced" / copy.name / "log/data.mdb").exists()
+    assert rescued_copy(peers[0]) is None
     until(lambda: call("status").exit_code == 0)
     assert "rescued" not in do("inspect shardkv-data")
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import peer_name, put_back_text, rescued_copy
+from shardkv.places import RESCUED_PREFIX, peer_name, put_back_text, rescued_copy
 from shardkv.raftlog.types import NEAR
-from shardkv.store.directory import DATA_FILE, inheriting_owner, names_in_use, sync_directory
+from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -59,10 +59,11 @@ def is_empty(directory: Path) -> bool:
 
 
 def require_database(settings: PeerSettings) -> None:
-    """For a directory that is not empty: raise `CannotOpen`, naming what it has, if the peer's database is missing."""
+    """For a directory that is not empty: raise `CannotOpen`, naming what it has, if the peer's database is missing, or if
+    the peer has a rescued copy. That copy may be the only one with the last acknowledged writes."""
     directory, database = settings.directory, "state" if settings.is_kvsrv else "log"
-    if (copy := rescued_copy(directory)) and not (directory / database / DATA_FILE).exists():
-        raise CannotOpen(f"{directory / database}/ was deleted. {put_back_text(copy)}")
+    if copy := rescued_copy(directory):
+        raise CannotOpen(f"its files were deleted, moved or replaced while the peer ran. {put_back_text(copy)}")
     if not (directory / database).is_dir():
         names = ["files in lost+found" if name == "lost+found" else repr(name) for name in names_in_use(directory)]
         listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
@@ -175,7 +176,8 @@ def keep_older(place: Path) -> None:
 
 def _own_entries(directory: Path) -> list[Path]:
     entries = sorted(directory.iterdir()) if directory.exists() else []
-    return [entry for name in OWN_NAMES for entry in entries if entry.name.lstrip(".").partition(".")[0] == name]
+    named = [entry for name in OWN_NAMES for entry in entries if entry.name.lstrip(".").partition(".")[0] == name]
+    return named + [entry for entry in entries if entry.name.startswith(RESCUED_PREFIX)]
 
 
 def _is_all_own(directory: Path) -> bool:
