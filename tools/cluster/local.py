@@ -609,11 +609,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 self.tell(f"{name} ended")
                 return
             for number in (signal.SIGTERM, signal.SIGKILL):
-                process.signal(number)
+                # Ask before SIGTERM too: it ends a peer at once if an earlier command has told that peer to stop.
+                if not (why := await why_rescuing(rpc, addresses[name])):
+                    process.signal(number)
                 if await process.wait_ended(END_S):
-                    self.tell(f"{name} ended by {number.name}")
+                    self.tell(f"{name} ended" if why else f"{name} ended by {number.name}")
                     return
-                if why := await why_rescuing(rpc, addresses[name]):
+                if why:
                     rescuing.append(f"{name} still runs: {why}")
                     return
             alive.append(name)

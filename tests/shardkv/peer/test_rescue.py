@@ -27,8 +27,10 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import SEEMS_FULL
 from shardkv.store.stamp import Stamp
 from shardkv.tools.cluster import local
+from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.peer_directory import require_database
 from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
@@ -249,13 +251,15 @@ async def test_stopping_a_peer_does_not_kill_it_before_it_has_a_copy(tmp_path, m
         (obstacle := directory / f"{UNFINISHED_RESCUE_PREFIX}{process.pid()}").touch()
         shutil.rmtree(directory / "log")
         await eventually(lambda: "cannot copy" in process.log_file.read_text())
-        with (
-            monkeypatch.context() as patch,
-            pytest.raises(ProcessError, match=r"server-1-0 still runs: .* cannot copy"),
-        ):
+        with monkeypatch.context() as patch:
             patch.setattr(local, "END_S", 0.2)
             patch.setattr(peer_calls, "PROBE_S", LIMIT_S)
-            await cluster.stop("server-1-0")
+            for _ in range(2):  # a second SIGTERM would end it
+                with pytest.raises(ProcessError, match=r"server-1-0 still runs: .* cannot copy"):
+                    await cluster.stop("server-1-0")
+            with pytest.raises(WrongCall, match="Do not kill it") as refusal:
+                await replace_peer(cluster, "server-1-0")
+            assert "peer kill" not in str(refusal.value)
         obstacle.unlink()
         assert await process.wait_ended(LIMIT_S) and rescued_copy(directory)
         process.log_file.write_text("")  # the error in it is expected

@@ -48,7 +48,7 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.new_files import with_group
 from shardkv.tools.cluster.remote.known import KnownPeers
-from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network
+from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network, why_rescuing
 from shardkv.tools.cluster.remote.present import as_told
 from shardkv.tools.cluster.remote.running import RunningCluster
 
@@ -74,6 +74,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
         raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
     if manifest is not None and local and not manifest.groups[settings.gid].created:
         raise ClusterError(f"{name} is not made yet: run `shardkv up`")
+    await _require_not_rescuing(settings)
     fate = "nothing was changed"
     # Where `peer start` works, the directory's lock is free while the group is asked: it may need that command.
     with disk_lock(cluster, name) if local else cluster.locked(), if_interrupted(lambda: fate):
@@ -106,6 +107,14 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
 def disk_lock(cluster: LocalCluster, name: str) -> AbstractContextManager[None]:
     """Only one command at a time gets a disk for a peer of `shardkv up`. A second would shut out that of the first."""
     return cluster._task_lock(f"disk-{name}", fcntl.LOCK_EX, f"adds or replaces {name} now")
+
+
+async def _require_not_rescuing(settings: PeerSettings) -> None:
+    """Raise if the peer is saving its deleted files. Ending it, or renaming its directory, may destroy the last copy."""
+    async with network(settings.cluster, settings.secret) as rpc:
+        why = await why_rescuing(rpc, address_text(settings.peers[settings.peer]))
+    if why:
+        raise WrongCall(f"{settings.name} still runs: {why}. Run this command again when the peer has exited by itself")
 
 
 def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, then: str = "") -> None:
