@@ -10,7 +10,7 @@ import os
 import struct
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from zlib import crc32
@@ -187,6 +187,26 @@ _CLAIMS = 1 << 33
 def places_of(path: Path) -> list[str]:
     """A database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
     return [str(path / name) for name in ("", DATA_FILE, LOCK_FILE, OWNER_FILE)]
+
+
+def are_gone(places: Sequence[str], identities: list[tuple[int, int] | None]) -> bool:
+    """Whether one of these `places_of` was deleted, moved or replaced since it had this device and inode. An error other
+    than a missing file is no proof of that."""
+    try:
+        return [(found.st_dev, found.st_ino) for found in map(os.stat, places)] != identities
+    except OSError as error:
+        if error.errno is None:  # the `TimeoutError` of a signal handler
+            raise
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
+def identity_at(path: str | Path) -> tuple[int, int] | None:
+    """Return the device and the inode of a file or directory, or None if there is none. Raises `OSError`."""
+    try:
+        found = Path(path).stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return found.st_dev, found.st_ino
 
 
 def _claim(path: Path, *handles: int) -> None:

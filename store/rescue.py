@@ -16,7 +16,15 @@ from pathlib import Path
 
 import lmdb
 
-from shardkv.store.directory import DATA_FILE, inheriting_owner, make_directory, places_of, sync_directory
+from shardkv.store.directory import (
+    DATA_FILE,
+    are_gone,
+    identity_at,
+    inheriting_owner,
+    make_directory,
+    places_of,
+    sync_directory,
+)
 from shardkv.store.engine import EngineFenced, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.space import COPY_SPARE_BYTES, disk_free
@@ -28,21 +36,12 @@ class OpenPlaces:
 
     def __init__(self, path: Path) -> None:
         self._places = places_of(path)
-        self._opened = self._look()
+        self._identities = list(map(identity_at, self._places))
 
     def are_gone(self) -> bool:
         """Return whether the database's directory or one of its files was deleted, moved or replaced since this object was
         created. If they cannot be examined for another reason, such as a missing permission, the result is False."""
-        try:
-            return self._opened is None or self._look() != self._opened
-        except OSError:
-            return False
-
-    def _look(self) -> list[tuple[int, int]] | None:
-        try:
-            return [(found.st_dev, found.st_ino) for found in map(os.stat, self._places)]
-        except (FileNotFoundError, NotADirectoryError):
-            return None
+        return are_gone(self._places, self._identities)
 
 
 def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path) -> None:

@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from operator import attrgetter
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -19,26 +18,17 @@ from shardkv.embedded.forks import no_fork
 from shardkv.embedded.kvsrv_direct import Common
 from shardkv.embedded.kvsrv_shared import SharedCommon
 from shardkv.errors import Unavailable
-from shardkv.store.directory import places_of
+from shardkv.store.directory import are_gone, identity_at, places_of
 from shardkv.store.multi_process import ASK_S, MultiProcessEngine, write_lock
 from shardkv.store.process_local import ProcessLocal
 
 _Identity = tuple[int, int]
-_identity_in: Callable[[os.stat_result], _Identity] = attrgetter("st_dev", "st_ino")
 _TICK_NS = 1_100_000_000
 """Two changes of a directory within this time may get the same timestamp."""
 
 
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-def _identity(path: str | Path) -> _Identity | None:
-    """None if there is nothing. Raises `OSError`."""
-    try:
-        return _identity_in(Path(path).stat())
-    except (FileNotFoundError, NotADirectoryError):
-        return None
 
 
 class _Registry:
@@ -61,17 +51,17 @@ class Database:
         self.common = common
         self.users = 1
         self._places = places_of(folder / STATE)
-        self.identities = list(map(_identity, self._places))
+        self.identities = list(map(identity_at, self._places))
         self._seen: tuple[int, int, int] | None = None
         self._closing = threading.Lock()
 
     def is_gone(self, only_data: bool = False) -> bool:
         """Whether its directory or one of its files was deleted, moved or replaced. The open files still work, but nobody
         else sees them. `only_data` is cheaper, and enough to lose no write."""
+        if not only_data:
+            return are_gone(self._places, self.identities)
         try:
-            if only_data:
-                return self._data_is_gone()
-            return list(map(_identity_in, map(os.stat, self._places))) != self.identities
+            return self._data_is_gone()
         except OSError as error:
             if error.errno is None:  # the `TimeoutError` of a signal handler
                 raise
@@ -83,7 +73,7 @@ class Database:
         seen = directory.st_dev, directory.st_ino, directory.st_ctime_ns
         if seen != self._seen:
             is_old = time.time_ns() - directory.st_ctime_ns > _TICK_NS
-            if _identity(self._places[1]) != self.identities[1]:
+            if identity_at(self._places[1]) != self.identities[1]:
                 return True
             self._seen = seen if is_old else None
         return False
@@ -117,7 +107,7 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
     with as_client_errors(), ExitStack() as turn:
         with no_fork():
             create_if_missing(folder)
-        identity = _identity(folder / STATE)
+        identity = identity_at(folder / STATE)
         with _registry().lock:
             opening = _registry().opening.setdefault(identity, threading.Lock())
         while not opening.acquire(timeout=ASK_S):
@@ -130,7 +120,7 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
                     return known
                 known.close()
         while True:  # again if a file was replaced meanwhile, also by shrinking: LMDB may have opened either one
-            before = list(map(_identity, places_of(folder / STATE)))
+            before = list(map(identity_at, places_of(folder / STATE)))
             database = Database(folder, _open(folder, shared, now, keep_waiting))
             if all(new and old in (new, None) for old, new in zip(before, database.identities, strict=True)):
                 break
