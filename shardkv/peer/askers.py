@@ -6,7 +6,6 @@ line is written with the leader's next save, which the change itself causes. It 
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -44,8 +43,14 @@ CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
 }
 """For each method that asks for a change, a function that puts the checked arguments of the request into words."""
 
-REMEMBERED = 64
-"""A client repeats its request until the change is done. A repeat of one of the last so many requests gets no new line."""
+REPEAT_S = 60.0
+"""A client repeats its request until the change is done. A request that was last seen within so many seconds is a repeat,
+and gets no new line."""
+LINES_MAX = 256
+"""One token has an allowance of this many lines. Otherwise a program that asks in a loop would push the starts and
+elections out of the journal."""
+REFILL_S = 600.0
+"""A token's allowance grows by one line in this many seconds, up to `LINES_MAX`."""
 
 
 class Askers:
@@ -63,26 +68,32 @@ class Askers:
         self._node = node
         self._authors = authors
         self._grants = grants
-        self._recent: deque[tuple[int, str, Any]] = deque(maxlen=REMEMBERED)
+        self._seen_at: dict[tuple[int, str, int], float] = {}
+        """This maps each recent request that has a line to the time of its latest repeat."""
+        self._allowances: dict[bytes, tuple[float, float]] = {}
+        """This maps a token's id to the number of lines that it had left after its latest line, and the time of that line."""
 
     def record(self, call: Call) -> None:
         """Note who has sent the request `call`, if this peer leads and the request asks to change the cluster (its method
         is in `CHANGES`). The note is a line in the peer's journal, its history of events on disk. Any other request, and a
-        repeat of a recent one, is ignored."""
+        repeat of a recent one, is ignored. So are the requests of a token that has used up its allowance (`LINES_MAX`)."""
         request = call.request
         if call.method not in CHANGES or not self._node.is_leader() or call.args == [None]:  # a hand-over to nobody
             return
         client = request._client if isinstance(request, TcpRequest) else None
         place = f" at {client.who.rpartition(':')[0]}" if client else ""
         line = f"{ASKED}{self._name_of(request.token)}{place} to {CHANGES[call.method](request.args)}"
-        key = (
-            self._node.core.state.term,
-            line,
-            request.args[0],
-        )  # for the controllers, this argument is the request's id
-        if key not in self._recent:
-            self._recent.append(key)
-            self._node.note(line)
+        # The first two arguments have the id of a request to the controllers, or the incarnation of a peer's new disk.
+        key, now = (self._node.core.state.term, line, hash(repr(request.args[:2]))), self._node.clock()
+        if key in self._seen_at and now - self._seen_at[key] < REPEAT_S:
+            self._seen_at[key] = now
+            return
+        left, since = self._allowances.get(request.token, (LINES_MAX, now))
+        left = min(left + (now - since) / REFILL_S, LINES_MAX) - 1
+        if left >= 0:
+            self._allowances[request.token] = left, now
+            self._seen_at = {old: at for old, at in self._seen_at.items() if now - at < REPEAT_S} | {key: now}
+            self._node.note(line + "; this caller asks so often that its next requests may not be listed" * (left < 1))
 
     def _name_of(self, token: bytes) -> str:
         if self._authors is None:

@@ -3,16 +3,19 @@
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from shardkv.peer.askers import Askers
 from shardkv.peer.tokens import Grant
 from shardkv.protocol import Method
 from shardkv.raftlog.authors import OPERATOR, PEER
 from shardkv.raftlog.net.access import Role, token_id
+from shardkv.raftlog.storage import JOURNAL_MAX
 from tests.raftlog.lone_node import LoneNode
 
 GRANT = Grant("ops", bytes(32), Role.ADMIN, 0)
 AUTHORS = {b"a": OPERATOR, b"p": PEER}
+LEAVE = 35
 
 
 def call(method, token, *args):
@@ -44,3 +47,50 @@ async def test_only_a_leader_records_a_request_and_only_once_and_without_a_commi
     assert len(peer.log.steps) == commits
     await peer.write(b"next")
     assert [line for line in peer.journal if line.startswith("asked")] == [f"asked by {name} to remove peer 2"]
+
+
+def recording():
+    """Return the `Askers` of a leader, and the list that receives its journal lines."""
+    lines = []
+    state = SimpleNamespace(state=SimpleNamespace(term=2))
+    node = SimpleNamespace(is_leader=lambda: True, core=state, note=lines.append, clock=trio.current_time)
+    return Askers(node, AUTHORS, lambda: [GRANT]), lines
+
+
+async def test_a_caller_in_a_loop_neither_fills_the_journal_nor_hides_other_callers(autojump_clock):
+    askers, lines = recording()
+    for number in range(2 * JOURNAL_MAX):
+        askers.record(call(LEAVE, token_id(GRANT.verifier), b"%d" % number, [77]))
+        await trio.sleep(1)
+    assert 256 <= len(lines) < JOURNAL_MAX / 10
+    assert lines[0] == "asked by token ops to let group 77 leave"
+    assert lines[-1] == f"{lines[0]}; this caller asks so often that its next requests may not be listed"
+    askers.record(call(LEAVE, b"a", b"id", [2]))
+    assert lines[-1] == "asked by the operator to let group 2 leave"
+    await trio.sleep(3600)
+    askers.record(call(LEAVE, token_id(GRANT.verifier), b"later", [3]))
+    assert lines[-1] == "asked by token ops to let group 3 leave"
+
+
+async def test_many_changes_that_wait_for_long_get_one_line_each(autojump_clock):
+    askers, lines = recording()
+    for _ in range(30):
+        for gid in range(1, 101):
+            askers.record(call(LEAVE, b"a", b"%d" % gid, [gid]))
+        await trio.sleep(5)
+    assert len(lines) == 100
+
+
+async def test_a_second_replacement_of_a_disk_is_no_repeat(autojump_clock):
+    askers, lines = recording()
+    for incarnation in (7, 7, 8):
+        askers.record(call(Method.PEER_REPLACE, b"a", 1, incarnation))
+    assert lines == ["asked by the operator to replace the disk of peer 1"] * 2
+
+
+async def test_the_same_request_an_hour_later_is_no_repeat(autojump_clock):
+    askers, lines = recording()
+    for _ in range(2):
+        askers.record(call(Method.PEER_REMOVE, b"a", 1))
+        await trio.sleep(3600)
+    assert lines == ["asked by the operator to remove peer 1"] * 2
