@@ -22,6 +22,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import DATA_FILE, OWNER_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -46,9 +47,18 @@ def closed_reserve(size_bytes: int, used_bytes: int) -> int:
 def release_reserve(path: Path) -> None:
     """Give the reserve of the database in this directory back to the disk, unless a process has the database open for
     writing. The next writer allocates it again."""
-    with suppress(OSError), (path / OWNER_FILE).open("r+b") as owner:
+    file = path / DATA_FILE
+    with suppress(OSError, StoreError), (path / OWNER_FILE).open("r+b") as owner:
         fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)  # it keeps out owners and sharers, so the file cannot grow
-        os.truncate(path / DATA_FILE, (path / DATA_FILE).stat().st_size)  # which frees the blocks after its end
+        os.truncate(file, file.stat().st_size)  # which frees the blocks after its end
+        sizes = read_file_sizes(path)
+        if sizes.size_bytes > sizes.needed_bytes:
+            # The reserve has become a part of the length. Only zeros are cut off, because the meta pages may be damaged.
+            with file.open("rb") as stream:
+                stream.seek(sizes.needed_bytes)
+                written_bytes = len(stream.read().rstrip(b"\0"))
+            written_bytes += -written_bytes % sizes.page_bytes
+            os.truncate(file, min(sizes.size_bytes, sizes.needed_bytes + written_bytes))
 
 
 class Reserve:

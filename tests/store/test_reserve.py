@@ -66,6 +66,24 @@ def test_the_reserve_is_given_back_only_while_nobody_can_write(tmp_path, monkeyp
     assert (path / "data.mdb").read_bytes() == data
 
 
+@pytest.mark.parametrize("last_page", ["sound", "damaged"])
+def test_a_reserve_that_is_a_part_of_the_length_is_given_back_without_any_data(tmp_path, last_page):
+    file = tmp_path / "db" / "data.mdb"
+    with opened(tmp_path) as engine:
+        assert Reserve(engine)._allocate(0, 4 * RESERVE_BYTES) == 0  # as XFS does when a file grows quickly
+        with engine.write() as txn:
+            txn.put("rows", b"key", b"x" * 5 * MIB)
+        used, page_bytes = engine.used_bytes(), engine.info().page_size_bytes
+    assert file.stat().st_size == used + RESERVE_BYTES
+    if last_page == "damaged":
+        with file.open("r+b") as stream:
+            for page in (0, 1):
+                os.pwrite(stream.fileno(), bytes(8), page * page_bytes + 136)
+    data = file.read_bytes()[:used]
+    release_reserve(file.parent)
+    assert file.stat().st_blocks * 512 < used + MIB and file.read_bytes() == data
+
+
 @pytest.mark.parametrize(
     ("code", "free", "lacks"), [(errno.EOPNOTSUPP, 9, False), (errno.EOPNOTSUPP, 0, True), (errno.EDQUOT, 99, True)]
 )
