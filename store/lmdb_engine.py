@@ -69,6 +69,7 @@ from shardkv.store.failpoints import durable_step
 from shardkv.store.lock_file import prepare_lock_file
 from shardkv.store.map_size import SETTING, fitting_size, map_size
 from shardkv.store.records import PROGRESS_RECORDS, open_record, open_records, seal, seal_records
+from shardkv.store.space import real_disk_free
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp, write_stamp
 
 MAX_READERS = 126
@@ -542,7 +543,7 @@ class LmdbEngine:
 
     def _disk_free_bytes(self) -> int:
         with suppress(OSError):
-            return shutil.disk_usage(self.path).free
+            return real_disk_free(self.path)
         return 0  # the directory is gone
 
     def size_bytes(self, tables: Sequence[str]) -> int:

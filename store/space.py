@@ -53,10 +53,16 @@ SEEMS_FULL: list[Callable[[], bool]] = []
 """They say whether this process must take its disk for full. Only the peers of a test have one."""
 
 
-def disk_free(path: Path) -> int:
-    """The free space on the disk of `path`, in bytes. A file system that reports no size, such as ramfs, has no limit."""
+def real_disk_free(path: Path) -> int:
+    """Return the free space on the disk of `path`, in bytes. A file system that reports no size, such as ramfs, has no
+    limit."""
     usage = shutil.disk_usage(path)
-    free = usage.free if usage.free or usage.total else _UNLIMITED_BYTES
+    return usage.free if usage.free or usage.total else _UNLIMITED_BYTES
+
+
+def disk_free(path: Path) -> int:
+    """Return `real_disk_free`, or 0 if a test has told this process that its disk is full (`SEEMS_FULL`)."""
+    free = real_disk_free(path)
     return 0 if any(seems_full() for seems_full in SEEMS_FULL) else free
 
 

@@ -260,6 +260,7 @@ def test_on_xfs_a_store_that_grows_in_large_commits_takes_little_more_than_its_s
 def test_a_file_system_that_reports_no_size_takes_puts(tmp_path):
     with small_disk(tmp_path / "disk", "ramfs", 0) as disk, shardkv.open_sync(disk / "s") as kv:
         assert kv.put("k", b"v") == 1
+        assert store_of(kv)._engine.info().writable_bytes > 1000 * MIB  # a peer asks this before it takes a snapshot
 
 
 def copies_on_write(file):
