@@ -33,22 +33,41 @@ _FLAGS = struct.Struct("I")
 
 def prepare_lock_file(path: Path) -> None:
     """Make sure that writes to LMDB's lock file (lock.mdb) in the database directory `path` need no new disk space, because
-    on a full disk such a write would kill the process. On Btrfs, this turns off copy-on-write for the file and allocates
-    it. On other file systems it does nothing.
+    on a full disk such a write would kill the process. This allocates the file, and on Btrfs also turns off its
+    copy-on-write. Outside Linux it does nothing.
 
-    Call this before LMDB opens the database. A file that is in use stays as it is. Raises `OSError` only if the disk is too
-    full to open the database.
+    Call this before LMDB opens the database. A file that is in use keeps its contents. Raises `OSError` only if the disk is
+    too full to open the database.
     """
+    if sys.platform != "linux":
+        return
     try:
-        if _is_on_btrfs(path) and not _is_mapped(path):
+        is_on_btrfs = _is_on_btrfs(path)
+        if (is_on_btrfs or _allocated_bytes(path) < LEAST_BYTES) and not _is_mapped(path):
             with os.fdopen(os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644), "r+b") as file:
-                _prepare(path, file.fileno())
+                (_prepare_on_btrfs if is_on_btrfs else _allocate)(path, file.fileno())
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise
 
 
-def _prepare(path: Path, handle: int) -> None:
+def _allocated_bytes(path: Path) -> int:
+    with suppress(FileNotFoundError):
+        return (path / LOCK_FILE).stat().st_blocks * 512
+    return 0
+
+
+def _allocate(path: Path, handle: int) -> None:
+    """Allocate the lock file, which LMDB would leave sparse. On a full disk, a file that has its first page must do: that
+    page holds about 60 readers."""
+    try:
+        os.posix_fallocate(handle, 0, LEAST_BYTES)
+    except OSError:
+        if _allocated_bytes(path) < LEAST_BYTES // 2:
+            raise
+
+
+def _prepare_on_btrfs(path: Path, handle: int) -> None:
     [flags] = _FLAGS.unpack(fcntl.ioctl(handle, _GET_FLAGS, bytes(_FLAGS.size)))
     if not flags & _NO_COPY_ON_WRITE:
         with _filled_anew(path, handle):
@@ -89,8 +108,6 @@ def _is_mapped(path: Path) -> bool:
 
 
 def _is_on_btrfs(path: Path) -> bool:
-    if sys.platform != "linux":
-        return False
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with suppress(OSError):

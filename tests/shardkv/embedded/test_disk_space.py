@@ -230,6 +230,48 @@ def test_closed_stores_read_and_delete_all_their_keys_on_a_full_disk(tmp_path, k
                     assert (kv.get(str(number)).value, kv.delete(str(number))) == (bytes(500), 1)
 
 
+MANY_READS = """
+import sys, shardkv
+from tests.shardkv.embedded.conftest import store_of
+
+with shardkv.open_sync(sys.argv[1], shared=True) as kv:
+    try:
+        kv.get("k")
+        reads = [store_of(kv)._engine._env.begin() for _ in range(120)]
+        print(len(reads))
+    except shardkv.Unavailable as error:
+        print(error)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
+@pytest.mark.parametrize(("lock_file", "outcome"), [("whole", "120"), ("missing", "No space left on device")])
+def test_a_full_disk_kills_no_reader_for_a_page_of_the_lock_file(tmp_path, kind, lock_file, outcome):
+    with small_disk(tmp_path / "disk", kind, 100) as disk:
+        with shardkv.open_sync(disk / "s") as kv:
+            kv.put("k", b"v")
+        if lock_file == "missing":
+            (disk / "s/state/lock.mdb").unlink()
+        fill(disk)
+        assert outcome in said(MANY_READS, disk / "s")
+        (disk / "other.log").unlink()
+        with shardkv.open_sync(disk / "s") as kv:
+            assert kv.get("k").value == b"v"
+
+
+@pytest.mark.system
+def test_a_store_whose_lock_file_has_a_hole_still_opens_on_a_full_disk(tmp_path):
+    with small_disk(tmp_path / "disk", "tmpfs", 100) as disk:
+        with shardkv.open_sync(disk / "s") as kv:
+            kv.put("k", b"v")
+        for size in (4096, 8192):  # as 0.8.0 has left it
+            os.truncate(disk / "s/state/lock.mdb", size)
+        fill(disk)
+        with shardkv.open_sync(disk / "s") as kv:
+            assert kv.get("k").value == b"v"
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("keys", [40, 150, 1000])
 def test_deletes_that_use_up_a_small_reserve_are_refused_and_no_commit_fails(tmp_path, keys):
