@@ -10,7 +10,8 @@ from shardkv.limits import COMMAND_ITEMS
 from shardkv.machine.reasons import Reason, impossible, in_words
 from shardkv.raftlog.codec import too_many_items
 from shardkv.raftlog.node import StorageStalled
-from shardkv.raftlog.types import NO_MAJORITY, REPAIRED, LogId
+from shardkv.raftlog.refusals import NO_MAJORITY
+from shardkv.raftlog.types import REPAIRED, LogId
 from shardkv.redis.actions import error_of
 from shardkv.replies import decode_reply
 from shardkv.tools.common.recovery_text import NO_COPY, Taken, backup_source, may_have, part, peer_source, source_of
