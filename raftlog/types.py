@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
-
 PeerId = int
 """A peer is identified by its number within its group, counted from 0. The number is not a network address."""
 
