@@ -20,6 +20,8 @@ Exit codes: 0 the peer ended normally; 1 a bug, with a traceback; 2 the call or 
 cannot be used, for example because it is missing, damaged or from another peer; 4 the peer cannot listen on its
 address.
 
+`_start` has the steps from a directory to a serving peer.
+
 **The rule**: this module imports as little as possible, for that decides how soon a peer is back after a crash. It
 uses no command line library.
 """
@@ -241,14 +243,12 @@ def _serve(
     host: PeerKind,
     warnings: list[str],
 ) -> int:
-    """A peer without a `file` finds out by itself whether it is new."""
+    """Prepare the process, run the peer (`_start`), and turn its errors into an exit code."""
     import trio
 
     run, create = host(settings)
     from shardkv.store.engine import StoreError
     from shardkv.tools.cluster.cut_file import obey_cuts
-    from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing, refuse_foreign, require_database
-    from shardkv.tools.cluster.processes import data_lost_text, has_data
 
     if failpoints is not None and (wrong := _arm(failpoints, report)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
@@ -267,28 +267,76 @@ def _serve(
         report({"event": "trouble", "text": text})
     code = OK
     try:
-        if file is None:
-            trio.run(_until_told, partial(_run_by_itself, run), settings, report)
-            return OK
-        if new:
-            with inheriting_owner(*reversed(settings.directory.parents)):
-                settings.directory.parent.mkdir(parents=True, exist_ok=True)
-            refuse_existing(settings)
-            refuse_foreign(settings)
-            create(settings)
-        elif not has_data(settings.directory):
-            first = f"its first start of all needs --new: `{command('shardkv serve --new', file)}`"
-            return report.fail(
-                f"{data_lost_text(settings.name, settings.directory, settings.settings_folder)}; {first}", STORAGE
-            )
-        require_database(settings)
-        trio.run(_until_told, run, as_on_disk(settings), report)
+        if new and file is not None:
+            _create_first_disk(settings, create)
+        trio.run(_until_told, partial(_start, run, file), settings, report)
     except* StoreError as group:
         code = report.fail(f"{settings.name}: {leaves(group)[0]}", STORAGE)
     except* OSError as group:
         error = leaves(group)[0]
         code = report.fail(f"{settings.name}: {error}", ADDRESS if isinstance(error, CannotListen) else STORAGE)
     return code
+
+
+async def _start(
+    run: RunPeer, file: Path | None, settings: PeerSettings, *, on_event: EventWriter, stop: trio.Event
+) -> None:
+    """Take a peer from its directory to serving, and serve until `stop` is set. `file` has its settings, unless they were
+    given as options. Raises `StoreError`, `OSError` and `CannotListen`."""
+    import trio
+
+    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty, require_database
+
+    # 1. An empty directory may be a lost disk, which knew the peer's votes. So the peer never just makes a new one: with a
+    #    settings file the operator decides (`--new`, `peer replace`), and without one the peer's group does.
+    if file is not None:
+        _require_data(settings, file)
+    elif is_empty(settings.directory):
+        from shardkv.tools.cluster.procedures.empty_peer import make_disk
+
+        if not await make_disk(settings, on_event, stop):
+            on_event({"event": "stopped"})
+            return
+
+    # 2. The directory must have the peer's database, and no sign of a newer one.
+    require_database(settings)
+
+    # 3. The disk must not be one that the group has replaced. It may be newer than the settings.
+    on_disk = as_on_disk(settings)
+
+    if settings.found:
+        on_event({"event": "trouble", "text": STILL_FOUNDS})
+    async with trio.open_nursery() as nursery:
+        if settings.gid and settings.found == "cluster":
+            from shardkv.tools.cluster.procedures.empty_peer import join_first
+
+            nursery.start_soon(join_first, settings, on_event)
+        # 4. Open and repair log/ and state/ (`shardkv.peer.disk`, `shardkv.raftlog.recovery`).
+        # 5. Open the ports, and serve (`shardkv.peer.host`). `run_replicas` goes back to step 4 if that cures a fault.
+        await run(on_disk, on_event=on_event, stop=stop)
+        nursery.cancel_scope.cancel()
+
+
+def _require_data(settings: PeerSettings, file: Path) -> None:
+    """Raise `CannotOpen`, with the ways out, if the peer's directory is missing or empty."""
+    from shardkv.store.engine import CannotOpen
+    from shardkv.tools.cluster.processes import data_lost_text, has_data
+
+    if not has_data(settings.directory):
+        lost = data_lost_text(settings.name, settings.directory, settings.settings_folder)
+        first = f"its first start of all needs --new: `{command('shardkv serve --new', file)}`"
+        raise CannotOpen(f"{lost.removeprefix(f'{settings.name}: ')}; {first}")  # `_serve` adds the name
+
+
+def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], None]) -> None:
+    """Carry out `--new`. Raises `CannotOpen` if the directory has the data of this peer or of another one."""
+    from shardkv.tools.cluster.files.peer_directory import refuse_existing, refuse_foreign
+
+    with inheriting_owner(*reversed(settings.directory.parents)):
+        settings.directory.parent.mkdir(parents=True, exist_ok=True)
+    refuse_existing(settings)
+    refuse_foreign(settings)
+    create(settings)
 
 
 def _arm(failpoints: str, report: EventWriter) -> str:
@@ -331,30 +379,6 @@ def _create(create: Callable[..., None], settings: PeerSettings) -> None:
     refuse_existing(settings)
     set_aside(settings.directory)  # a crash may have left a state/ of an earlier incarnation
     create(admitted, recover_to=at)
-
-
-async def _run_by_itself(run: RunPeer, settings: PeerSettings, *, on_event: EventWriter, stop: trio.Event) -> None:
-    """Run a peer that gets no `--new` and no `peer replace`: see `shardkv.tools.cluster.procedures.empty_peer`."""
-    import trio
-
-    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty, require_database
-
-    if is_empty(settings.directory):
-        from shardkv.tools.cluster.procedures.empty_peer import make_disk
-
-        if not await make_disk(settings, on_event, stop):
-            on_event({"event": "stopped"})
-            return
-    require_database(settings)
-    if settings.found:
-        on_event({"event": "trouble", "text": STILL_FOUNDS})
-    async with trio.open_nursery() as nursery:
-        if settings.gid and settings.found == "cluster":
-            from shardkv.tools.cluster.procedures.empty_peer import join_first
-
-            nursery.start_soon(join_first, settings, on_event)
-        await run(as_on_disk(settings), on_event=on_event, stop=stop)
-        nursery.cancel_scope.cancel()
 
 
 async def _until_told(run: RunPeer, settings: PeerSettings, report: EventWriter) -> None:

@@ -226,7 +226,7 @@ async def test_a_directory_with_anything_in_it_is_not_healed(variables, left) ->
     raft_replica.create_peer(settings)
     shutil.rmtree(settings.directory / "log")
     (settings.directory / "state").rename(settings.directory / left)
-    run = partial(serve._run_by_itself, serve._host(settings)[0], settings, on_event=lambda event: None)
+    run = partial(serve._start, serve._host(settings)[0], None, settings, on_event=lambda event: None)
     with trio.fail_after(60), pytest.raises(StoreError, match=f"not empty: it has .*{re.escape(left)}"):
         await run(stop=trio.Event())
     assert [one.name for one in settings.directory.iterdir()] == [left]
