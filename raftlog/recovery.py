@@ -81,6 +81,9 @@ REPAIR = durable_step("start.repair", "a damaged log is repaired")
 ConfigAfter = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
 """Of a controller: the numbers of the configuration and of an unfinished change, once state/ has applied these entries."""
 
+Base = tuple[LogId, Membership]
+"""A position after which a log can begin, and the membership at that position."""
+
 
 def recover(
     log: Engine,
@@ -90,70 +93,39 @@ def recover(
     config_after: ConfigAfter | None = None,
     alone: bool = False,
 ) -> InitialState:
-    """Read and check a peer's directories, repair what can be repaired, and record the start. `renewed` says why state/
-    was just replaced by an empty one. `alone`: the settings name no other peer. That counts if the disk's members are lost.
+    """Read and check a peer's databases, repair what can be repaired, and record the start.
+
+    * `renewed`: why state/ was just replaced by an empty one.
+    * `alone`: the settings name no other peer. That counts if the disk's members are lost.
 
     Raises `StateLost` if state/ cannot be used, and `CorruptLog` for damage that cannot be repaired. Then nothing was
     changed, except that an interrupted installation may have been finished.
     """
     applied = _stored_state(state)
-    earlier = [renewed and f"state/ was emptied: {renewed}", _finish_installation(log, applied)]
-    notes: list[str] = []
+    earlier_notes = [f"state/ was emptied: {renewed}"] if renewed else []
+    earlier_notes += _finish_installation(log, applied[0])
+
+    repairs: list[str] = []
     try:
-        initial = _initial_state(log, applied)
+        initial = _read_intact_log(log, applied[0])
     except (CorruptLog, CorruptRecord) as problem:
-        notes = _repair(log, applied, problem, alone)
+        repairs = _repair(log, applied, alone) or [str(problem)]
         try:
-            initial = _initial_state(log, applied)
-        except CorruptRecord as error:
+            initial = _read_intact_log(log, applied[0])
+        except CorruptRecord as error:  # the caller would take that for damage of state/
             raise CorruptLog(f"log/ cannot be repaired: {error}") from error
+
     with log.read() as txn:
-        clean = _ended_well(txn)
-        alive = [] if clean else _last_sign_of_life(txn, initial, time_ms)
-    boot = initial.boot + 1
-    last = initial.entries[-1].id if initial.entries else initial.base
-    hard = replace(initial.hard, log_end=last, highest=max(initial.hard.highest, last))
-    facts = _facts(replace(initial, clean=clean, repaired=(*filter(None, earlier), *notes)), state, config_after)
-    with log.write() as wtxn:
-        START.begin.reach()
-        raise_stamp(wtxn, PLAIN_VERSION)
-        wtxn.put("meta", b"boot", dumps(boot))
-        carry_clock(wtxn, boot)
-        write_hard(wtxn, hard)
-        names = ["start", facts.name(), *(f"{REPAIRED}{note:.200}" for note in notes)]
-        write_journal(wtxn, [*alive, *(JournalRecord(time_ms, boot, name, hard.term, None) for name in names)])
-        START.commit.reach()
-    START.done.reach()
-    return replace(initial, hard=hard, boot=boot, clean=clean, repaired=tuple(notes))
+        initial = replace(initial, clean=_ended_well(txn), repaired=tuple(repairs))
+    facts = _facts(initial, (*earlier_notes, *repairs), state, config_after)
+    return _record_start(log, initial, facts, time_ms)
 
 
-def _facts(initial: InitialState, state: Engine, config_after: ConfigAfter | None) -> StartFacts:
-    base, snapshot = initial.base.index, initial.applied.index
-    facts = StartFacts(initial.clean, None, 0, base + len(initial.entries), initial.repaired)
-    if initial.needs_snapshot:
-        return facts
-    entries = initial.entries[snapshot - base : max(initial.hard.commit, snapshot) - base]
-    facts = facts._replace(snapshot=snapshot, replayed=len(entries))
-    try:
-        num, change = config_after(state, entries) if config_after else (None, None)
-    except Exception as error:  # noqa: BLE001  # tidy: a report must not stop a start
-        return facts._replace(problem=f"{type(error).__name__}: {error!s:.200}")
-    return facts._replace(configuration_num=num, unfinished_change=change)
+# --- reading the disk ----------------------------------------------------------------------------------------------
 
 
-def _last_sign_of_life(log: ReadTxn, initial: InitialState, now_ms: int) -> list[JournalRecord]:
-    """A journal line that dates a crash by the last entry, on this peer's wall clock. Once the peer has caught up, its log no
-    longer shows where it ended."""
-    entry_ms = next((entry.time_ms for entry in reversed(initial.entries) if entry.time_ms), 0)
-    with suppress(CorruptRecord):
-        if entry_ms and (clock := read_clock(log, initial.boot)) and (line := log.last("journal", index_key(1))):
-            last, wall_ms = journal_record(*line), min(entry_ms + clock.wall_ms - clock.time_ms, now_ms)
-            if wall_ms > last.time_ms:
-                return [JournalRecord(wall_ms, initial.boot, "alive", initial.hard.term, None)]
-    return []
-
-
-def _stored_state(state: Engine) -> tuple[LogId, Membership]:
+def _stored_state(state: Engine) -> Base:
+    """Return the position and the membership of state/. Raises `StateLost` if a record that describes state/ is bad."""
     try:
         with state.read() as txn:
             read_slot(txn)
@@ -163,83 +135,163 @@ def _stored_state(state: Engine) -> tuple[LogId, Membership]:
         raise StateLost(f"state/ cannot be used: {error}") from error
 
 
-def _finish_installation(log: Engine, applied: tuple[LogId, Membership]) -> str:
-    """Returns what it has done, if anything."""
+def _finish_installation(log: Engine, applied: LogId) -> list[str]:
+    """Finish or drop the installation of a snapshot that a crash has interrupted. Return a note if there was one."""
     try:
         with log.read() as txn:
             intent = read_intent(txn)
         if intent is None:
-            return ""
+            return []
+        state_has_snapshot = intent[0] == applied
         with log.write() as wtxn:
             REDO.begin.reach()
-            if intent[0] == applied[0]:
+            if state_has_snapshot:
+                # The crash came after state/ had switched over. The old state is gone, so the log must follow.
                 write_reset(wtxn, *intent)
             else:
+                # It came before. The snapshot was not acknowledged yet, so the leader will send it again.
                 wtxn.delete("meta", b"intent")
             REDO.commit.reach()
         REDO.done.reach()
     except (CorruptLog, CorruptRecord, CodecError):
-        return ""  # the damage is found again, and repaired with the rest
-    return f"the interrupted installation of a snapshot was {'finished' if applied[0] == intent[0] else 'dropped'}"
+        return []  # the damage is found again, and repaired with the rest
+    return [f"the interrupted installation of a snapshot was {'finished' if state_has_snapshot else 'dropped'}"]
 
 
-def _repair(log: Engine, applied: tuple[LogId, Membership], problem: Exception, alone: bool) -> list[str]:
-    with log.write() as txn:
-        REPAIR.begin.reach()
-        notes = repair(txn, applied if applied[0] != ZERO else None, alone)
-        REPAIR.commit.reach()
-    REPAIR.done.reach()
-    return notes or [str(problem)]
-
-
-def _initial_state(log: Engine, applied: tuple[LogId, Membership]) -> InitialState:
+def _read_intact_log(log: Engine, applied: LogId) -> InitialState:
+    """Call `read_initial_state`, and also raise for one bad copy of the hard state, so that a repair renews it."""
     with log.read() as txn:
-        initial = read_initial_state(txn, applied[0])
-        if wrong := hard_copies(txn)[1]:
-            raise wrong[0]
+        initial = read_initial_state(txn, applied)
+        _, bad_copies = hard_copies(txn)
+    if bad_copies:
+        raise bad_copies[0]
     return initial
 
 
-def _ended_well(txn: ReadTxn) -> bool:
-    """The peer stopped in good order, or never ran: the journal's last line says "stop", or there is none."""
-    try:
-        last = txn.last("journal", index_key(1))
-        return last is None or journal_record(*last).name == "stop"
-    except CorruptRecord:
-        return False
-
-
 def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
-    """Read log/ and check it against `applied`, the position of state/. Changes nothing. Raises `StateLost` if state/
-    is older than the beginning of the log."""
+    """Read log/ and check it against `applied`, the position of state/. Change nothing.
+
+    Raises `StateLost` if state/ is older than the beginning of the log, and `CorruptLog` or `CorruptRecord` for anything
+    else that no crash can leave.
+    """
     hard = read_hard(txn)
     base, membership = read_base(txn)
     entries = tuple(read_entries(txn))
-    last = base
-    for entry in entries:
-        check_level(entry)
-        if entry.id.index != last.index + 1 or entry.id.term < last.term:
-            raise CorruptLog(f"entry {entry.id} does not follow {last}")
-        last = entry.id
-    ends = base if hard.log_end.index <= base.index else hard.log_end
-    if ends.index > last.index or (ends != base and entries[ends.index - base.index - 1].id != ends):
-        raise CorruptLog(f"the log ends at {last}, but it had reached {hard.log_end}")
+    last = _check_order(base, entries)
+
+    def position_at(index: int) -> LogId:
+        return base if index == base.index else entries[index - base.index - 1].id
+
+    # Missing last entries leave no gap. Only `log_end` shows them, unless a compaction has passed it.
+    end = hard.log_end
+    if end.index > base.index and (end.index > last.index or position_at(end.index) != end):
+        raise CorruptLog(f"the log ends at {last}, but it had reached {end}")
+
+    # A compaction never passes the durable state, so this state/ is an old copy. It holds no promises.
     if applied != ZERO and applied.index < base.index:
         raise StateLost(f"state/ is at {applied}, but the log begins after {base}")
-    needs_snapshot = applied == ZERO != base
+
+    # state/ was emptied, and the entries that could fill it are compacted. The log still has all promises.
+    needs_snapshot = applied == ZERO and base != ZERO
     if needs_snapshot:
         applied = base
+
+    # The log has each entry before state/ has its effect, and before the stored commit index covers it.
     if not base.index <= applied.index <= last.index:
         raise CorruptLog(f"applied {applied} is not between the log's base {base} and the last entry {last}")
-    stored = base if applied.index == base.index else entries[applied.index - base.index - 1].id
-    if stored != applied:
+    if (stored := position_at(applied.index)) != applied:
         raise CorruptLog(f"applied is {applied}, but the log has {stored} there")
     if hard.commit > last.index:
         raise CorruptLog(f"commit {hard.commit} is past the last entry {last}")
     return InitialState(hard, base, membership, entries, applied, read_boot(txn), needs_snapshot=needs_snapshot)
 
 
-Base = tuple[LogId, Membership]
+def _check_order(base: LogId, entries: Sequence[Entry]) -> LogId:
+    """Return the log's last position. Raises `CorruptLog` at a gap or a falling term, and `UnknownLevel`."""
+    last = base
+    for entry in entries:
+        check_level(entry)
+        if entry.id.index != last.index + 1 or entry.id.term < last.term:
+            raise CorruptLog(f"entry {entry.id} does not follow {last}")
+        last = entry.id
+    return last
+
+
+# --- recording the start -------------------------------------------------------------------------------------------
+
+
+def _record_start(log: Engine, initial: InitialState, facts: StartFacts, time_ms: int) -> InitialState:
+    """Count the start and write it into the journal, durably. Return `initial` with its new `boot` and hard state."""
+    boot = initial.boot + 1
+    last = initial.entries[-1].id if initial.entries else initial.base
+    # A new disk and one of format 1 lack these two fields.
+    hard = replace(initial.hard, log_end=last, highest=max(initial.hard.highest, last))
+
+    with log.read() as txn:
+        lines = [] if initial.clean else _last_sign_of_life(txn, initial, time_ms)
+    events = ["start", facts.name(), *(f"{REPAIRED}{note:.200}" for note in initial.repaired)]
+    lines += [JournalRecord(time_ms, boot, event, hard.term, None) for event in events]
+
+    with log.write() as wtxn:
+        START.begin.reach()
+        raise_stamp(wtxn, PLAIN_VERSION)
+        wtxn.put("meta", b"boot", dumps(boot))
+        carry_clock(wtxn, boot)
+        write_hard(wtxn, hard)
+        write_journal(wtxn, lines)
+        START.commit.reach()
+    START.done.reach()
+    return replace(initial, hard=hard, boot=boot)
+
+
+def _facts(
+    initial: InitialState, notes: tuple[str, ...], state: Engine, config_after: ConfigAfter | None
+) -> StartFacts:
+    """Describe for the journal what this start recovers from its own disk."""
+    base = initial.base.index
+    facts = StartFacts(initial.clean, None, 0, base + len(initial.entries), notes)
+    if initial.needs_snapshot:
+        return facts
+
+    snapshot = initial.applied.index
+    commit = max(initial.hard.commit, snapshot)  # the stored commit index may lag behind state/
+    replayed = initial.entries[snapshot - base : commit - base]
+    facts = facts._replace(snapshot=snapshot, replayed=len(replayed))
+    if config_after is None:
+        return facts
+
+    try:
+        num, change = config_after(state, replayed)
+    except Exception as error:  # noqa: BLE001  # tidy: a report must not stop a start
+        return facts._replace(problem=f"{type(error).__name__}: {error!s:.200}")
+    return facts._replace(configuration_num=num, unfinished_change=change)
+
+
+def _ended_well(txn: ReadTxn) -> bool:
+    """Tell whether the peer stopped in good order, or never ran."""
+    try:
+        last = txn.last("journal", index_key(1))
+        return last is None or journal_record(*last).name == "stop"
+    except CorruptRecord:
+        return False  # to assume a crash only makes the scrub hurry
+
+
+def _last_sign_of_life(log: ReadTxn, initial: InitialState, now_ms: int) -> list[JournalRecord]:
+    """Return a journal line that dates the crash by the last entry, unless the journal has a later line.
+
+    Once the peer has caught up, its log no longer shows where it ended.
+    """
+    entry_ms = next((entry.time_ms for entry in reversed(initial.entries) if entry.time_ms), 0)
+    with suppress(CorruptRecord):  # the line is only a hint
+        if entry_ms and (clock := read_clock(log, initial.boot)) and (last_line := log.last("journal", index_key(1))):
+            # An entry has the group's time, and the journal has this machine's.
+            wall_ms = min(entry_ms + clock.wall_ms - clock.time_ms, now_ms)
+            if wall_ms > journal_record(*last_line).time_ms:
+                return [JournalRecord(wall_ms, initial.boot, "alive", initial.hard.term, None)]
+    return []
+
+
+# --- the repair ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,180 +309,227 @@ class Finding:
 
 @dataclass
 class _Entries:
-    """The readable part of the log: entries by index, and the damaged records."""
+    """What is left of a damaged log."""
 
     good: dict[int, Entry]
+    """The readable entries, by ascending index."""
     bad: list[Finding]
-    last: int
+    last_index: int
+    """The index of the last record, readable or not."""
 
 
-def repair(txn: WriteTxn, applied: Base | None, alone: bool) -> list[str]:
-    """Repair log/. `applied` is None if there is no state. Returns what was wrong, one line each. Raises `CorruptLog`
-    if it cannot be repaired; the caller must then abort the transaction."""
-    notes = [str(finding) for finding in _meta(txn)]
-    hard = read_hard(txn)
-    found = _read_entries(txn, applied)
-    notes += [str(finding) for finding in found.bad]
-    base = _base(txn, found, applied)
-    last = _end_of_run(found, base[0])
-    reached = max(found.last, hard.log_end.index)
-    if last.index < reached:
-        if not found.bad:
-            notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
-        hard = _owing(hard, found)
-        _not_alone(found, base, last, alone, owner_of(txn))
-    _write(txn, base, last, replace(hard, commit=max(base[0].index, min(hard.commit, last.index)), log_end=last))
+def _repair(log: Engine, applied: Base, alone: bool) -> list[str]:
+    """Repair log/ in one transaction, and return what was wrong, one line each.
+
+    Raises `CorruptLog` if no repair is safe. That aborts the transaction, as a crash does.
+    """
+    with log.write() as txn:
+        REPAIR.begin.reach()
+        notes = [str(finding) for finding in _repair_meta(txn)]
+        hard = read_hard(txn)
+        entries = _read_entries(txn, applied[0])
+        notes += [str(finding) for finding in entries.bad]
+
+        reached = max(entries.last_index, hard.log_end.index)
+        base = _choose_base(txn, entries, applied, reached)
+        last = _end_of_run(entries, base[0])
+        if last.index < reached:  # entries are lost, and the peer may have acknowledged them
+            if not entries.bad:
+                notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
+            _refuse_if_only_voter(entries, base, last, alone, owner_of(txn))
+            hard = _owing(hard, entries)
+
+        _write_repaired(txn, base, last, hard)
+        REPAIR.commit.reach()
+    REPAIR.done.reach()
     return notes
 
 
-def _meta(txn: WriteTxn) -> Iterator[Finding]:
-    """Repair the hard state and the number of starts. Yields what was wrong."""
-    for error in hard_copies(txn)[1]:
+def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
+    """Yield what is wrong with the hard state and with the number of starts, and repair that number."""
+    _, bad_copies = hard_copies(txn)
+    for error in bad_copies:  # `_write_repaired` writes both again
         yield Finding(error.table, error.key, error.why)
     try:
         read_boot(txn)
     except StoreError as error:
+        # Each start writes its number into the journal too, in the same transaction.
         boots = []
         with suppress(StoreError):  # damage in the journal is found by the scrub
             boots = [record.boot for record in read_journal(txn)]
         txn.put("meta", b"boot", dumps(max(boots, default=1)))
-        yield Finding("meta", b"boot", _why(error))
+        yield Finding("meta", b"boot", error.why if isinstance(error, CorruptRecord) else str(error))
 
 
-def _why(error: Exception) -> str:
-    return error.why if isinstance(error, CorruptRecord) else str(error)
-
-
-def _read_entries(txn: ReadTxn, applied: Base | None) -> _Entries:
-    """The entries after the base; if the base is unreadable, from `applied` on."""
-    found = _Entries({}, [], 0)
+def _readable_base(txn: ReadTxn) -> Base | None:
     try:
-        floor = read_base(txn)[0].index + 1
+        return read_base(txn)
     except StoreError:
-        floor = 0 if applied is None else applied[0].index
-    start: bytes | None = index_key(floor)
+        return None
+
+
+def _read_entries(txn: ReadTxn, applied: LogId) -> _Entries:
+    """Read all entries after the base, also those behind a damaged one."""
+    base = _readable_base(txn)
+    # Without a base, the log will begin after `applied`. The entry there shows whether state/ is of the same history.
+    first_index = applied.index if base is None else base[0].index + 1
+    entries = _Entries({}, [], 0)
+    start: bytes | None = index_key(first_index)
     while start is not None:
-        start = _walk(txn, start, found)
-    return found
+        start = _read_until_damage(txn, start, entries)
+    return entries
 
 
-def _walk(txn: ReadTxn, start: bytes, found: _Entries) -> bytes | None:
-    """Read on from `start`. Returns where to continue after a damaged record, None at the end."""
+def _read_until_damage(txn: ReadTxn, start: bytes, entries: _Entries) -> bytes | None:
+    """Add the records from `start` on to `entries`. Return where to go on after a bad checksum, or None at the end."""
     try:
         for key, payload in txn.scan("entries", start):
-            index = found.last = int.from_bytes(key, "big")
+            index = entries.last_index = int.from_bytes(key, "big")
             try:
                 entry = unpack_entry(loads_stored(payload))
             except CodecError as error:
-                found.bad.append(Finding("entries", key, str(error)))
+                entries.bad.append(Finding("entries", key, str(error)))
                 continue
-            check_level(entry)
+            check_level(entry)  # what a newer program has written is no damage, and must not be cut
             if entry.index == index:
-                found.good[index] = entry
+                entries.good[index] = entry
             else:
-                found.bad.append(Finding("entries", key, f"holds entry {entry.index}"))
+                entries.bad.append(Finding("entries", key, f"holds entry {entry.index}"))
     except CorruptRecord as error:
-        found.last = int.from_bytes(error.key, "big")
-        found.bad.append(Finding("entries", error.key, error.why))
+        entries.last_index = int.from_bytes(error.key, "big")
+        entries.bad.append(Finding("entries", error.key, error.why))
         return error.key + b"\0"
     return None
 
 
-# --- where the log begins ------------------------------------------------------------------------------------------
+def _write_repaired(txn: WriteTxn, base: Base, last: LogId, hard: HardState) -> None:
+    """Keep only the entries after `base` and up to `last`, and make the other records fit them."""
+    txn.delete("meta", b"intent")  # the choice of the base has finished or dropped that installation
+    write_base(txn, *base)
+    txn.delete_range("entries", b"", index_key(base[0].index + 1))
+    txn.delete_range("entries", index_key(last.index + 1), None)
+    # A commit index may be too low, since the leader raises it again. Everything up to a base is committed.
+    commit = max(base[0].index, min(hard.commit, last.index))
+    write_hard(txn, replace(hard, commit=commit, log_end=last))
 
 
-def _base(txn: WriteTxn, found: _Entries, applied: Base | None) -> Base:
-    """Choose the log's new base."""
-    try:
-        intent, torn = read_intent(txn), False
-    except StoreError:
-        intent, torn = None, True
-    txn.delete("meta", b"intent")
-    try:
-        base: Base | None = read_base(txn)
-    except StoreError:
-        base = None
-    if applied is None:
-        return _base_without_state(base)
+# --- where the repaired log begins ---------------------------------------------------------------------------------
+
+
+def _choose_base(txn: ReadTxn, entries: _Entries, applied: Base, reached: int) -> Base:
+    """Choose the base of the repaired log: the stored one if the log leads from there to state/, otherwise `applied`.
+
+    To begin after `applied` is a compaction: it drops only entries whose effects are in state/. `reached` is the last
+    index that the log is known to have had. Raises `CorruptLog` if log/ and state/ contradict each other.
+    """
+    base = _readable_base(txn)
     at = applied[0]
-    there = found.good[at.index].id if at.index in found.good else None
-    if base is not None and base[0].index == at.index:
-        there = base[0]
-    if intent is not None and intent[0] == at:
-        return applied
-    if there not in (None, at):
-        if torn:
+    if at == ZERO:
+        # state/ is empty, and stands in for no entry. If the base is lost too, the log must begin at entry 1. If that is
+        # compacted, no entry follows this base, and the peer recovers all of them.
+        return base or (ZERO, EMPTY)
+
+    is_intent_damaged = False
+    try:
+        intent = read_intent(txn)
+    except StoreError:
+        is_intent_damaged = True
+    else:
+        if intent is not None and intent[0] == at:
+            # A crash came after state/ had switched to a snapshot, and damage has stopped `_finish_installation`.
             return applied
-        raise CorruptLog(f"applied is {at}, but the log has {there} there")
-    if base is not None and base[0].index > at.index:
-        raise CorruptLog(f"applied is {at}, below the log's base {base[0]}")
-    if base is not None and _end_of_run(found, base[0]).index >= at.index:
-        return base
-    reached = max(found.last, read_hard(txn).log_end.index)
-    if at.index > reached and not torn:
+
+    in_log = _position_at(at.index, base, entries)
+    if in_log not in (None, at):
+        if is_intent_damaged:
+            # An installation was under way, so state/ is the leader's snapshot. That overrules an uncommitted entry.
+            return applied
+        # Nothing else replaces an applied entry. The databases are of two histories, and either may be the wrong one.
+        raise CorruptLog(f"applied is {at}, but the log has {in_log} there")
+
+    if base is not None:
+        if base[0].index > at.index:
+            # state/ is an old copy, and the entries between it and the base are in neither database.
+            raise CorruptLog(f"applied is {at}, below the log's base {base[0]}")
+        if _end_of_run(entries, base[0]).index >= at.index:
+            return base  # the damage is in a later entry, or in no entry
+
+    if at.index > reached and not is_intent_damaged:
+        # Only an installation puts state/ ahead of the log. So log/ is an old copy, which may have forgotten a vote.
         raise CorruptLog(f"applied is {at}, but the log ends at {reached}: log/ is older than state/")
+
+    # The damage is in the base, in an entry that state/ has applied, or in the intent of a snapshot that state/ has.
     return applied
 
 
-def _base_without_state(base: Base | None) -> Base:
-    """If the base is lost too, the log begins at entry 1. If entry 1 is gone, the log is emptied."""
-    return (ZERO, EMPTY) if base is None else base
+def _position_at(index: int, base: Base | None, entries: _Entries) -> LogId | None:
+    """Return the log's position at this index, or None if no readable record has it."""
+    if base is not None and base[0].index == index:
+        return base[0]
+    return entries.good[index].id if index in entries.good else None
 
 
 # --- where it ends -------------------------------------------------------------------------------------------------
 
 
-def _end_of_run(found: _Entries, base: LogId) -> LogId:
+def _end_of_run(entries: _Entries, base: LogId) -> LogId:
+    """Return the last position that follows `base` without a gap and without a falling term."""
     last = base
-    while (entry := found.good.get(last.index + 1)) is not None and entry.term >= last.term:
+    while (entry := entries.good.get(last.index + 1)) is not None and entry.term >= last.term:
         last = entry.id
     return last
 
 
-def _owing(hard: HardState, found: _Entries) -> HardState:
-    """The hard state of a peer that has lost entries: it recovers up to the greatest position that was ever durable.
-    A peer that was still forming has acknowledged nothing."""
+def _owing(hard: HardState, entries: _Entries) -> HardState:
+    """Return the hard state of a peer that has lost entries: it recovers up to the greatest position that it ever had."""
     if hard.mode is Mode.FORMING:
-        return hard
-    known = max((entry.id for entry in found.good.values()), default=ZERO)
-    to = max(hard.highest, hard.log_end, known, hard.recover_to)
-    if hard.highest == ZERO:  # format 1 has no `highest`
-        to = max(to, LogId(hard.term, found.last))
-    if went_back(hard):  # it still needs its release
+        return hard  # it has acknowledged nothing yet
+
+    greatest_readable = max((entry.id for entry in entries.good.values()), default=ZERO)
+    to = max(hard.highest, hard.log_end, greatest_readable, hard.recover_to)  # an earlier debt stays
+    if hard.highest == ZERO:
+        # Format 1 has no `highest`. But no entry has a later term than the peer, so this is not too low.
+        to = max(to, LogId(hard.term, entries.last_index))
+    if went_back(hard):
+        # An old copy does not know what it has forgotten. Only its leader may name the position.
         return replace(hard, highest=to)
     return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
 
 
-def _not_alone(found: _Entries, base: Base, last: LogId, alone: bool, owner: tuple[int, int] | None) -> None:
-    """Refuse to cut the log after `last` if this may be the only voter's disk, since nobody could send the entries again.
+def _refuse_if_only_voter(
+    entries: _Entries, base: Base, last: LogId, alone: bool, owner: tuple[int, int] | None
+) -> None:
+    """Raise `CorruptLog` if this seems to be the only voter's disk, since nobody could send the entries after `last` again.
+
     `owner` is the peer and the incarnation of this disk, if its stamp can be read.
 
-    The last readable membership decides, also if it lies behind the damage. If it has one more voter, that peer may have
-    been removed by the damaged entry, or may lack what this one has committed alone. So where the settings or the readable
-    beginning call this peer alone, readable entries behind the damage are kept too.
-
-    Cutting a log never endangers Raft: whatever members the rest names, the peer neither votes nor leads until it has all
-    lost positions again.
+    A damaged log allows only a guess. A wrong one never endangers Raft: whatever members the rest names, the peer neither
+    votes nor leads until it has all lost positions again.
     """
-    kept = latest = base[1]
-    for index, entry in found.good.items():
-        if index > base[0].index and entry.kind is EntryKind.MEMBERSHIP:
-            latest = unpack_membership(loads(entry.data))
-            kept = latest if index <= last.index else kept
-    if owner is not None and latest.voters:
-        is_only_voter = latest.voters == (owner,)
-        if len(latest.voters) == 2 and owner in latest.voters and max(found.good, default=0) > last.index:
-            is_only_voter = alone or kept.voters == (owner,)
-    else:
+    kept, latest = _memberships(entries, base, last)
+    has_entries_behind_damage = max(entries.good, default=0) > last.index
+    if owner is None or not latest.voters:
+        # The disk does not say whose it is, or every membership is lost. The settings fill in.
         is_only_voter = len(latest.peers) == 1 or (alone and len(latest.voters) < 2)
+    elif len(latest.voters) == 2 and owner in latest.voters and has_entries_behind_damage:
+        # The damaged entry may have removed the other voter, or that one may lack what this one has committed alone.
+        is_only_voter = alone or kept.voters == (owner,)
+    else:
+        # If the only voter is another peer, this one is a learner, and gets the entries from there.
+        is_only_voter = latest.voters == (owner,)
+
     if is_only_voter:
-        damage = found.bad[0] if found.bad else "the end of the log is missing"
+        damage = entries.bad[0] if entries.bad else "the end of the log is missing"
         doubt = "perhaps " if len(latest.voters) > 1 else ""
         raise CorruptLog(f"{damage}; {doubt}no other peer has these entries")
 
 
-def _write(txn: WriteTxn, base: Base, last: LogId, hard: HardState) -> None:
-    write_base(txn, *base)
-    txn.delete_range("entries", b"", index_key(base[0].index + 1))
-    txn.delete_range("entries", index_key(last.index + 1), None)
-    write_hard(txn, hard)
+def _memberships(entries: _Entries, base: Base, last: LogId) -> tuple[Membership, Membership]:
+    """Return the membership at `last`, and the last readable one, which may lie behind the damage."""
+    kept = latest = base[1]
+    for index, entry in entries.good.items():
+        if index > base[0].index and entry.kind is EntryKind.MEMBERSHIP:
+            latest = unpack_membership(loads(entry.data))
+            if index <= last.index:
+                kept = latest
+    return kept, latest

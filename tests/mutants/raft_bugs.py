@@ -356,7 +356,7 @@ RAFT = (
     Mutant(
         "intent-dropped-at-start",
         "a crash in the middle of installing a snapshot: the start forgets the half that is missing",
-        (Edit("shardkv.raftlog.recovery", "            if intent[0] == applied[0]:", "            if False:"),),
+        (Edit("shardkv.raftlog.recovery", "            if state_has_snapshot:", "            if False:"),),
     ),
     Mutant(
         "compaction-past-the-durable-applied",
