@@ -23,7 +23,16 @@ from tests.tools.installed import install_release, made_once
 
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
-LEVELS = {"e46a157": 2, "1c59ec7": 3, "0df18e5": 4, "d33f166": 5, "5b3992d": 6, "d585126": 7, "023e727": 8}
+LEVELS = {
+    "e46a157": 2,
+    "1c59ec7": 3,
+    "0df18e5": 4,
+    "d33f166": 5,
+    "5b3992d": 6,
+    "d585126": 7,
+    "023e727": 8,
+    "ed7a4d5": 8,
+}
 
 LOAD = """
 import select, sys, time, shardkv
@@ -181,6 +190,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
     """A release that has today's level needs no `upgrade`, and a peer can always go back to it. From 0.6.0 on, a
     shard also moves: to a group of the old version before the upgrade, and back after it. From 0.7.0 on, it has
     enough keys for a live copy."""
+    version = f"0.{list(LEVELS).index(commit) + 2}.0"
     moves = level >= LEVELS["5b3992d"]
     many = {b"many/%d" % number: b"v" for number in range(4400)} if level >= LEVELS["d585126"] else {}
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
@@ -195,10 +205,10 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
         with old.load("old", counts), new.load("new", counts):
             new.restart(*names[:3])
             status = new.until(healthy)
-            assert [status[name]["version"] for name in names] == [*[VERSION] * 3, f"0.{level}.0"]
+            assert [status[name]["version"] for name in names] == [*[VERSION] * 3, version]
             if level < LEVEL:
                 refused = new.run("upgrade", "--dir", folder)
-                assert refused.returncode == 1 and f"version 0.{level}.0 still runs on server-1-2." in refused.stderr
+                assert refused.returncode == 1 and f"version {version} still runs on server-1-2." in refused.stderr
             if moves:
                 old("group", "add", 2, "--replicas", 1)
                 assert 2 in json.loads(new("ctrl", "query", "--json"))["shards"]
@@ -232,7 +242,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["d585126", "023e727"])
+@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5"])
 def test_processes_of_two_versions_share_a_store(tmp_path, released):
     folder, counts, mine = tmp_path / "store", {}, []
     program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
