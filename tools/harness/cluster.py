@@ -60,6 +60,8 @@ class Cluster(ABC):
         self._service = True
         """This is true if the peers of group 0 run the controllers' service, and false if they only store data."""
         self._has_ended = False
+        self._settling = 0
+        """The number of `settle` calls that wait now. Meanwhile a workload begins no change of the configuration."""
         self._awaited: set[tuple[str, str]] = set()
         """This holds the peer's name and the crash point of each `crash_at` block that is open now."""
 
@@ -98,7 +100,9 @@ class Cluster(ABC):
         fixture `sim_cluster_sweep`) runs a simulated test many times, and crashes a peer at a different point each time.
         With real processes, the call does nothing."""
 
-    def workload(self, *, limit_s: float = 30.0) -> AbstractAsyncContextManager[CheckingClients]:
+    def workload(
+        self, *, limit_s: float = 30.0, reconfigure: bool = False
+    ) -> AbstractAsyncContextManager[CheckingClients]:
         """Run clients in the background that check the cluster's answers: `async with cluster.workload() as load`. While
         the block runs, they read and write one key in each shard, and read the configuration. The keys begin with
         `workload-`, and stay afterwards.
@@ -106,8 +110,12 @@ class Cluster(ABC):
         Leaving the block raises `AssertionError` if the history is not linearizable, an acknowledged write is lost, the
         configuration went back, or no operation succeeded. All shards and the controllers must answer within `limit_s`
         when the block begins (or it raises `ClusterError`), and again when it ends.
+
+        With `reconfigure=True`, the workload also moves shards between the groups, and repeats or abandons some of these
+        requests. It then fails unless each acknowledged change is in the controllers' history exactly once, each begun
+        change ends without another request, and at least one change could be checked, which needs two groups.
         """
-        return self._faults.must_enter("workload", partial(checking_clients, self, limit_s))
+        return self._faults.must_enter("workload", partial(checking_clients, self, limit_s, reconfigure))
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
@@ -141,7 +149,7 @@ class Cluster(ABC):
         for gid in gids:
             self._need_group(gid)
         late = ["no peer has answered"]
-        with _limit(limit_s):
+        with _limit(limit_s), self._pausing_moves():
             if not gids and self._service:
                 control = self.controller_client()
                 while True:
@@ -155,6 +163,15 @@ class Cluster(ABC):
         if slowest_s := max((late_s for _, _, late_s in self._cuts.delays if late_s != inf), default=0):
             late.append(f"links are still slow by up to {slowest_s:g} s, which can be too slow for a new connection")
         raise ClusterError(f"the cluster has not settled after {limit_s:g} s: {'; '.join(late)}")
+
+    @contextmanager
+    def _pausing_moves(self) -> Iterator[None]:
+        """Keep workloads from moving more shards: each move would give `settle` new entries to wait for."""
+        self._settling += 1
+        try:
+            yield
+        finally:
+            self._settling -= 1
 
     async def _wait_until_stored(
         self, gids: Sequence[int], late: list[str], *, leaders_only: bool = False
@@ -610,6 +627,14 @@ class Cluster(ABC):
         lines.append(f"{line} (not finished)")
         yield
         lines[place] = line
+
+    def _active_faults(self) -> list[str]:
+        """Describe the peers that do not run, and the faults of links and disks that are in force."""
+        faults = [f"{name} is {state}" for name in self.addresses() if (state := self._state(name)) != "running"]
+        faults += [f"the disk of {name} has a fault" for name in self._disk_faults]
+        if any(self._cuts):
+            faults.append("links are cut or slow")
+        return faults
 
     def _running(self, gid: int | None = None) -> list[str]:
         return [name for name in self.addresses(gid) if self._state(name) == "running"]

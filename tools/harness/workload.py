@@ -25,6 +25,7 @@ from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.router import QUERY, QUERY_FIELDS, Routing, routing_of
 from shardkv.codes import Code
 from shardkv.config import shard_of
+from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, leaves
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.replies import decode_reply
@@ -33,6 +34,7 @@ from shardkv.tools.checker.linearizability import judge
 from shardkv.tools.checker.search import SHOWN
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.harness.fault_log import FaultLog
+from shardkv.tools.harness.shard_mover import ShardMover
 from shardkv.tools.inspect.words import clock, named
 
 CLIENTS = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
@@ -52,10 +54,15 @@ class Target(Protocol):
     _faults: FaultLog
     _service: bool
     _has_ended: bool
+    _settling: int
 
     def addresses(self, gid: int | None = None) -> dict[str, str]: ...
 
     def client(self, **options: Any) -> Any: ...
+
+    def controller_client(self) -> ControllerClient: ...
+
+    def _active_faults(self) -> list[str]: ...
 
 
 class CheckingClients:
@@ -64,8 +71,9 @@ class CheckingClients:
 
     def __init__(self, cluster: Target, clients: dict[str, Client]) -> None:
         self.succeeded = 0
-        """This counts the gets and puts that have succeeded so far. The preparation before the block and the checks after
-        it do not count."""
+        """The number of gets and puts that have succeeded inside the block so far."""
+        self._any_succeeded = False
+        """Whether an operation that began in the block has succeeded, even if only after the block's end."""
         self.history = History()
         """This records all gets and puts with their results. Their times are in seconds since the workload began."""
         self._cluster, self._clients = cluster, clients
@@ -76,10 +84,21 @@ class CheckingClients:
         """This holds the newest configuration that any controller has returned, and the first read that returned it."""
         self._went_back: tuple[Op, ...] = ()
         """If a read has returned an older configuration than an earlier read, this holds the first such pair of reads."""
+        self._went_empty: tuple[Op, ...] = ()
+        """Likewise, if the later read found no configuration at all. That is correct if a rebuild follows."""
+        self._mover: ShardMover | None = None
+        self._changes_in_block = 0
         self._waits_for: set[int | None] = set()
         """These are the shards that have not yet answered the operations at the workload's beginning or end. None stands
         for the read of the configuration."""
         self._stopping, self._stopped = trio.Event(), trio.Event()
+
+    @property
+    def changes(self) -> int:
+        """Return how many of the shard moves of `reconfigure=True` were acknowledged so far, up to the block's end."""
+        if self._mover is None or self._stopping.is_set():
+            return self._changes_in_block
+        return self._mover.acknowledged
 
     def _now(self) -> float:
         return trio.current_time() - self._began
@@ -119,15 +138,27 @@ class CheckingClients:
                     read = Op(
                         "reader", "query", name.encode(), start=start, end=self._now(), result="ok", answer=description
                     )
-                    if before is not None and _contradicts(routing, before[0]):
-                        self._went_back = self._went_back or (before[1], read)
-                    if self._newest is None or routing.age > self._newest[0].age:
-                        self._newest = routing, read
+                    self._note_configuration(routing, read, before)
 
         async with trio.open_nursery() as nursery:
             for name, address in self._cluster.addresses(0).items():
                 nursery.start_soon(ask, name, address)
         return bool(answers)
+
+    def _note_configuration(self, routing: Routing, read: Op, before: tuple[Routing, Op] | None) -> None:
+        """Compare the answer to `read` with `before`, the newest answer that was known when the read began."""
+        if before is not None and _contradicts(routing, before[0]):
+            if routing.current.num:
+                self._went_back = self._went_back or (before[1], read)
+            else:
+                self._went_empty = self._went_empty or (before[1], read)
+        if self._newest is None or routing.age > self._newest[0].age:
+            self._newest = routing, read
+
+    def _step_back(self) -> tuple[Op, ...]:
+        """Return two reads that show the configuration going back, or () if it did not."""
+        was_rebuilt = self._newest is not None and self._newest[0]._epoch > 0
+        return self._went_back if was_rebuilt else self._went_back or self._went_empty
 
     async def _work(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
         """Let each background client get and put the test keys, one in each shard, until `_finish` tells them to stop.
@@ -141,7 +172,9 @@ class CheckingClients:
         async def use(client: str, key: bytes) -> None:
             while True:
                 answered = await self._operate(client, "put" if rng.random() < CLIENTS[client] else "get", key)
-                self.succeeded += answered
+                self._any_succeeded |= answered
+                if answered and not self._stopping.is_set():
+                    self.succeeded += 1
                 if await self._stops_within(rng.uniform(0, 2 * mean_pause_s)):
                     return
 
@@ -191,13 +224,57 @@ class CheckingClients:
         self._keys = [keys[shard] for shard in range(shards)]
         await self._on_all_keys(("client-1", "put"), ("client-2", "get"), ("reader", "get"))
 
-    async def _finish(self) -> None:
-        """Stop the background clients, and do the last operations on their test keys. Each key is read, which reveals a
-        lost write. It is then written and read again by other clients, which reveals a stale read."""
+    async def _begin(self, nursery: trio.Nursery, prefix: bytes, limit_s: float, reconfigure: bool) -> None:
+        """Prepare the keys, and start the background clients. Raise `ClusterError` if the cluster does not answer."""
+        __tracebackhide__ = True
+        with trio.move_on_after(limit_s):
+            await self._prepare(prefix)
+        if silent := self._unanswered(limit_s):
+            raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
+        rng = Random(SystemRandom().getrandbits(64))  # a world seeds this too
+        if reconfigure:
+            self._mover = ShardMover(self._cluster.controller_client(), rng, lambda: self._cluster._settling > 0)
+            nursery.start_soon(self._mover.run, self._stopping)
+            with trio.move_on_after(limit_s):  # no error: the block may end the fault that holds the change up
+                await self._mover.under_way.wait()
+        await nursery.start(self._work, rng)
+
+    async def _finish(self, limit_s: float) -> str:
+        """Stop the background clients, and do the last operations. Return what did not end within `limit_s`, or "".
+
+        After the last move, each key is read, which reveals a lost write. It is then written and read again by other
+        clients, which reveals a stale read.
+        """
+        self._changes_in_block = self.changes
         self._stopping.set()
+        if self._mover is not None:
+            with trio.move_on_after(limit_s):
+                await self._mover.finished.wait()
+            if not self._mover.finished.is_set():
+                return f"{self._mover.obstacle} within {limit_s:g} s"
         self._waits_for = {None, *range(len(self._keys))}  # if the time runs out now, none of them was checked
-        await self._stopped.wait()
-        await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
+        with trio.move_on_after(limit_s):
+            await self._stopped.wait()
+            await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
+        return self._unanswered(limit_s)
+
+    def _check_finished(self, unfinished: str) -> None:
+        """Raise `AssertionError` if an answer was wrong, nothing succeeded, or `_finish` has left something `unfinished`.
+        Add a remark about what succeeded only after the block."""
+        __tracebackhide__ = True
+        wrong, remarks = self._violations(), self._cluster._faults.remarks
+        if not self._any_succeeded:
+            wrong.append(f"{NOTHING} in its block: give the cluster time to serve there")
+        elif not self.succeeded:
+            remarks.append("the workload's operations succeeded only after its block: give them time inside it")
+        if self._mover is not None:
+            remarks += self._mover.remarks
+            if self._mover.acknowledged and not self.changes:
+                remarks.append("the workload's shard moves ended only after its block: give them time inside it")
+        if unfinished:
+            wrong.append(f"the workload could not finish its checks: {unfinished}. {_advice(self._cluster)}")
+        if wrong:
+            raise AssertionError("\n".join(wrong))
 
     def _check_interrupted(self, error: BaseException) -> None:
         """Check the answers that the background clients have got so far, when `error` has ended the test's `async with
@@ -209,7 +286,7 @@ class CheckingClients:
         __tracebackhide__ = True
         is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
         wrong = self._violations()
-        if is_cancelled and not self.succeeded:
+        if is_cancelled and not self._any_succeeded:
             wrong.append(f"{NOTHING} before it was cancelled")
         if wrong:
             raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
@@ -217,6 +294,8 @@ class CheckingClients:
         self._cluster._faults.remarks.append(
             f"{how}: their answers were right, but the keys were not read again at the end"
         )
+        if self._mover is not None and not self._mover.finished.is_set():
+            self._cluster._faults.remarks.append("the workload's changes of the configuration were not checked")
 
     def _unanswered(self, limit_s: float) -> str:
         """Return a sentence for an error message that names the shards or controllers that have not answered, or "" if
@@ -231,7 +310,9 @@ class CheckingClients:
     def _violations(self) -> list[str]:
         """Check the recorded answers, and return a description of each violation: a history that is not linearizable, or a
         configuration that went back. The offending operations are also added to the test's timeline."""
-        violations, offending = [], [*self._went_back]
+        violations = [] if self._mover is None else [*self._mover.violations]
+        step_back = self._step_back()
+        offending = [*step_back]
         if (verdict := judge(self.history)).failed:
             worst = verdict.failed[0]
             offending += dict.fromkeys(
@@ -241,15 +322,22 @@ class CheckingClients:
             violations.append(
                 f"the history {what if worst.verdict == 'illegal' else 'is too hard to check'}\n{verdict}"
             )
-        if self._went_back:
+        if step_back:
             violations.append(
-                "\n  ".join(["the configuration went back, or changed under its number:", *map(str, self._went_back)])
+                "\n  ".join(["the configuration went back, or changed under its number:", *map(str, step_back)])
             )
         for op in offending:
             sent_ms, end_ms = (int(1000 * (self._began_wall_s + at)) for at in (op.start, _last_seen(op)))
             words = str(op).removeprefix(f"{op.client}: ").removesuffix(op._times())
             self._cluster._faults.events.append((end_ms, op.client, f"OFFENDING: {words}(sent at {clock(sent_ms)})"))
         return violations
+
+
+def _advice(cluster: Target) -> str:
+    """Say where to look for the reason why the cluster does not serve."""
+    if faults := cluster._active_faults():
+        return f"Still in force: {', '.join(faults)}. If that is the cause, end it inside the block"
+    return "All peers run, and no fault that was injected through the cluster is in force, so this may be a bug"
 
 
 def _last_seen(op: Op) -> float:
@@ -269,7 +357,7 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 
 
 @asynccontextmanager
-async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[CheckingClients]:
+async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -> AsyncIterator[CheckingClients]:
     """Run clients that read and write one key in each shard of `cluster` during the `async with` block, while a test
     injects faults. At the end of the block, raise `AssertionError` if their answers were wrong, for example not
     linearizable. This implements `Cluster.workload`. The cluster has `limit_s` seconds to answer at the beginning, and
@@ -277,6 +365,8 @@ async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[Che
     __tracebackhide__ = True
     if type(limit_s) not in (int, float) or not limit_s > 0:
         raise WrongCall(f"limit_s={limit_s!r}: it must be a number of seconds above 0")
+    if type(reconfigure) is not bool:
+        raise WrongCall(f"reconfigure={reconfigure!r}: it must be True or False")
     if cluster._has_ended or not cluster._service:
         raise WrongCall("a workload needs a running cluster with controllers and the key/value service")
     lines = cluster._faults.lines
@@ -290,15 +380,10 @@ async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[Che
         load, error = CheckingClients(cluster, clients), None
         try:
             async with trio.open_nursery() as nursery:
-                with trio.move_on_after(limit_s):
-                    await load._prepare(prefix)
-                if silent := load._unanswered(limit_s):
-                    raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
-                await nursery.start(load._work, Random(SystemRandom().getrandbits(64)))  # a world seeds this too
+                await load._begin(nursery, prefix, limit_s, reconfigure)
                 yield load
                 lines.append("the workload ends, and checks all keys")
-                with trio.move_on_after(limit_s):
-                    await load._finish()
+                unfinished = await load._finish(limit_s)
                 nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:
             error = group.exceptions[0] if len(group.exceptions) == 1 else group  # as the test has raised it
@@ -307,10 +392,4 @@ async def checking_clients(cluster: Target, limit_s: float) -> AsyncIterator[Che
         if error is not None:
             load._check_interrupted(error)
             raise error
-    wrong = load._violations()
-    if not load.succeeded:
-        wrong.append(f"{NOTHING} in its block: give the cluster time to serve there")
-    if silent := load._unanswered(limit_s):
-        wrong.append(f"the workload could not finish its checks: {silent}. End such faults inside its block")
-    if wrong:
-        raise AssertionError("\n".join(wrong))
+    load._check_finished(unfinished)

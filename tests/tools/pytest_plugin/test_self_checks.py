@@ -140,6 +140,9 @@ async def test_a_correct_cluster_passes_and_the_test_learns_how_much_was_done(sh
             async with cluster.crash_at("server-1-0", "reply"):
                 pass
             await cluster.start("server-1-0")
+            with trio.fail_after(60):
+                while load.succeeded < 15:
+                    await trio.sleep(0.05)
         config = await cluster.controller_client().query()
         assert {config.shard_of(op.key) for op in load.history if op.op == "put"} == set(range(5))
         assert 15 <= load.succeeded <= len(load.history.ops) - 35
