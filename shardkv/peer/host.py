@@ -75,7 +75,8 @@ async def host(
     `methods` has the rows of all calls, with those of the service. Returns early if the replica sets its `damage` or
     `shrink`. Raises `CannotListen` if a port cannot be opened, and `StoreError` after a `rescue` of deleted files.
     """
-    try:
+    try:  # every read of the state machine's tables belongs in here, so that damage leads to a new state/
+        replica.report_recovered()
         with replica.scope:
             async with replica.rpc, trio.open_nursery() as tasks:
                 await _Host(replica, stop, tasks, make_service, methods).run()

@@ -44,7 +44,7 @@ class KvsrvReplica(Replica):
     def __init__(
         self, settings: PeerSettings, machine: VersionedMachine, on_event: Callable[[Event], None], config_of: ConfigOf
     ) -> None:
-        """Open the disk, and report what is on it. Raises `StoreError`."""
+        """Open the disk. Raises `StoreError`."""
         super().__init__(settings, machine, on_event)
         path = settings.directory / "state"
         self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"), map_bytes=settings.map_bytes)
@@ -53,9 +53,14 @@ class KvsrvReplica(Replica):
         self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)
         with self.reading() as txn:
             level = level_of(read_stamp(txn, str(path)).version)
-            config, state_hash = config_of(txn), self.state_hash(txn)
         self.node = self.level = KvServer(machine, self._writer, wall_ms, level)
-        on_event(
+        self._config_of = config_of
+
+    def report_recovered(self) -> None:
+        """See `Replica`."""
+        with self.reading() as txn:
+            config, state_hash = self._config_of(txn), self.state_hash(txn)
+        self.on_event(
             {
                 "event": "recovered",
                 "boot": None,

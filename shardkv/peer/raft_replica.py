@@ -151,7 +151,9 @@ class RaftReplica(Replica):
         hardware: Hardware | None = None,
         config_after: ConfigAfter | None = None,
     ) -> None:
-        """Open and recover the disk, and report what is on it. Raises `StoreError`; nothing is lost then.
+        """Open and recover the disk. Raises `StoreError`; nothing is lost then.
+
+        It reads no table of the state machine: only `host` can answer damage there with a new replica.
 
         `damage` is what the last replica of this process found wrong with state/. The files are not shrunk before the
         time `shrink_from`.
@@ -173,7 +175,8 @@ class RaftReplica(Replica):
         self._past.attach(self.rsm)
         with disk.log.read() as txn:
             disk_ids = read_disk_ids(txn, disk.initial.hard.mode)
-        self._report_recovered(disk.initial, config_of)
+        self._config_of = config_of
+        self._recovered = self._recovered_event(disk.initial)
         rng = Random(SystemRandom().getrandbits(128))  # a follower draws a timeout for each message
         self._transport = self._new_transport(rng)
         self.node = Node(
@@ -221,26 +224,29 @@ class RaftReplica(Replica):
         transport.on_trouble, transport.address = self.trouble, self.book.peers[settings.peer]
         return transport
 
-    def _report_recovered(self, initial: InitialState, config_of: ConfigOf) -> None:
-        for text in initial.repaired:
-            self.on_event({"event": "repaired", "text": text})
+    def _recovered_event(self, initial: InitialState) -> Event:
+        """Describe what the start has found, except for the configuration."""
         with self.engines[-1].read() as txn:
             _, _, state_hash = read_applied(txn)
         last = initial.entries[-1].id if initial.entries else initial.base
-        self.on_event(
-            {
-                "event": "recovered",
-                "boot": initial.boot,
-                "term": initial.hard.term,
-                "last": list(last),
-                "applied": list(initial.applied),
-                "config": config_of(self.rsm.view),
-                "state_hash": state_hash.hex() if initial.applied != ZERO and not initial.needs_snapshot else "",
-                "mode": "needs_snapshot" if initial.needs_snapshot else initial.hard.mode.name.lower(),
-            }
-        )
+        return {
+            "event": "recovered",
+            "boot": initial.boot,
+            "term": initial.hard.term,
+            "last": list(last),
+            "applied": list(initial.applied),
+            "config": None,
+            "state_hash": state_hash.hex() if initial.applied != ZERO and not initial.needs_snapshot else "",
+            "mode": "needs_snapshot" if initial.needs_snapshot else initial.hard.mode.name.lower(),
+        }
 
     # --- for the host ------------------------------------------------------------------------------------------------
+
+    def report_recovered(self) -> None:
+        """See `Replica`."""
+        for text in self._repaired:
+            self.on_event({"event": "repaired", "text": text})
+        self.on_event({**self._recovered, "config": self._config_of(self.rsm.view)})
 
     def start_over(self, damage: str) -> bool:
         """See `Replica`."""

@@ -1,7 +1,7 @@
 """What a host runs: a peer's open disk, and the node that keeps its group's state on it.
 
 There are two kinds: `shardkv.peer.raft_replica` and `shardkv.peer.kvsrv_replica`. A replica opens its disk when it is
-made, and reports what is on it (the event `recovered`). It opens no port.
+made. It opens no port.
 
 **The rule**: a peer that cannot trust its disk must not answer. If a commit fails or does not return, the process ends
 at once (`die`).
@@ -199,6 +199,10 @@ class Replica(ABC):
 
     def make_room(self) -> None:  # noqa: B027
         """If the disk is short of space, delete what the peer can do without."""
+
+    @abstractmethod
+    def report_recovered(self) -> None:
+        """Report what the start has repaired and found (the event `recovered`). Raises `CorruptRecord`."""
 
     @abstractmethod
     def on_shortage(self, text: str) -> None:

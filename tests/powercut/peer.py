@@ -531,7 +531,11 @@ def check(root: Path, owed: dict[str, Any], setup: dict[str, Any]) -> list[str]:
 async def _start(spec: PeerSettings) -> list[str]:
     """A start, up to "recovered"; what it had to repair."""
     events: list[dict[str, Any]] = []
-    RaftReplica(spec, GroupMachine(SHARDS), events.append).close()
+    replica = RaftReplica(spec, GroupMachine(SHARDS), events.append)
+    try:
+        replica.report_recovered()
+    finally:
+        replica.close()
     told = [
         f"the start repaired what a power cut must not damage: {e['text']}" for e in events if e["event"] == "repaired"
     ]
