@@ -11,7 +11,7 @@ from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
 from shardkv.ctrler.rebuild import HEAR_S, OwnerUnknown, Rebuild, decide
 from shardkv.ctrler.recovery import pass_on, recorded_recoveries, recover, require_all_left_out, retire
-from shardkv.ctrler.repairs import GAP
+from shardkv.ctrler.repairs import GAP, REPAIRS
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
@@ -386,6 +386,17 @@ async def test_a_rebuild_finds_the_target_of_a_move_through_its_source_and_stops
     assert (await rig.owners(), rig[owner].rows(0), rig[1].shards("frozen")) == ((owner, 2, 1, 2), 1, [])
     assert ("the move of shard 0 is undone" in rig.solo.repairs().made[0].text) == (owner == 1)
     assert "rebuilt" in str(await (await rig.begin(old.init_controller)).end())
+
+
+@on_fakes
+async def test_a_rebuild_decides_by_the_survey_that_has_fenced_the_old_controllers(rig):
+    old = await rig.cluster(1, 2)
+    rig[1].fill(0)
+    rig.lose_controllers()
+    controller = rig.controller()
+    controller.records.store.before(REPAIRS, partial(old.move, 0, 2))  # between the two surveys
+    await Rebuild(controller, peers(1, 2), {}, (), rig.solo).run(b"", 0)
+    assert (await rig.owners(), rig[2].rows(0)) == ((2, 2, 1, 2), 1)
 
 
 @on_fakes
