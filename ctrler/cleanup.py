@@ -13,12 +13,12 @@ from shardkv.codes import Code
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.config_store import CLEANED, Cleanup, CleanupTask, pack_cleanup, unpack_cleanup
 from shardkv.ctrler.directory import GroupDirectory
-from shardkv.ctrler.groups import ShardGroup
+from shardkv.ctrler.groups import ShardGroup, shard_statuses
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
-from shardkv.machine.move_refusals import has_lost_it
 from shardkv.protocol import DeleteShard, Keep, Revoke, encode_command
+from shardkv.raftlog.codec import CodecError
 from shardkv.replies import decode_reply
 from shardkv.store.failpoints import remote_step
 
@@ -89,11 +89,41 @@ class Cleaner:
 
     async def _cleanup_of(self, num: int) -> set[CleanupTask]:
         """Return a task for each shard that change `num` took from a group, which tells that group to delete its copy."""
-        old, new = [self.configs.get(n) or (await self._records.past(n)).config for n in (num - 1, num)]
+        old, new = await self._config(num - 1), await self._config(num)
         pairs = enumerate(zip(old.shards, new.shards, strict=True))
         return {
             CleanupTask(old_gid, shard, num) for shard, (old_gid, new_gid) in pairs if old_gid not in (new_gid, NOBODY)
         }
+
+    async def _config(self, num: int) -> ShardConfig:
+        return self.configs.get(num) or (await self._records.past(num)).config
+
+    async def add_missing_keeps(self, current: ShardConfig, gids: Collection[int]) -> None:
+        """Add a task for each shard that a cancelled change has left frozen at its owner, one of the groups `gids`.
+
+        Controllers before 0.10.0 dropped that task if a group on empty disks refused it.
+        """
+        tasks = set()
+        for gid in sorted(gids):
+            try:
+                statuses = await shard_statuses(await self._directory.group(gid))
+            except (Unavailable, CodecError):
+                continue
+            for status in statuses:
+                # The peer may lag. That is harmless, because a group ignores a keep with an old number.
+                if status.state == "frozen" and await self._has_stayed(status.shard, gid, status.num, current):
+                    tasks.add(CleanupTask(gid, status.shard, status.num, keep=True))
+        await self.add_tasks(tasks)
+
+    async def _has_stayed(self, shard: int, gid: int, since: int, current: ShardConfig) -> bool:
+        """Return whether change `since` and all later ones have left the shard with this group."""
+        numbers = list(self._repairs().numbers(since, current.num, current.num))
+        if not numbers or len(numbers) != current.num - since + 1:
+            return False  # the change still runs, or the history has a gap and so proves nothing
+        for num in reversed(numbers):
+            if (await self._config(num)).shards[shard] != gid:
+                return False
+        return True
 
     async def add_tasks(self, tasks: set[CleanupTask]) -> None:
         """Store these cleanup tasks in addition to the unfinished ones, so that the next call of `clean` does them. A
@@ -152,9 +182,9 @@ async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float
     command = Keep(task.shard, task.num) if task.keep else DeleteShard(task.shard, task.num)
     DELETE.begin.reach()
     body = await group.command(encode_command(command), deadline_s=deadline_s)
-    if (
-        decode_reply(body, 0).code is Code.INSTALLED
-    ):  # the group serves the shard, but the change was cancelled without its answer
+    if decode_reply(body, 0).code is Code.INSTALLED:
+        # The group serves the shard, but the change was cancelled without its answer.
         body = await group.command(encode_command(Revoke(task.shard, task.num)), deadline_s=deadline_s)
     DELETE.done.reach()
-    return decode_reply(body, 0).code in (Code.OK, Code.GONE, Code.STALE) or has_lost_it(decode_reply(body, 0))
+    # A refusal never ends a task. It may come from a stand-in on empty disks, while the real group still has the shard.
+    return decode_reply(body, 0).code in (Code.OK, Code.GONE, Code.STALE)

@@ -327,6 +327,7 @@ class Controller:
                         await self._cancel_because(num, f"group {error.gid} has lost its data; run `{recover}`")
                 except UnexpectedReply:
                     # The reason may be that a group was not yet told to delete an old copy, or to serve a shard again.
+                    await self.cleaner.add_missing_keeps(state.current, self.cleaner.groups.keys())
                     await self.cleaner.clean()
                     before, (cleanup, _) = cleanup, await self.cleaner.read_cleanup()
                     if cleanup == before and self.cleaner.unreachable.isdisjoint(

@@ -27,7 +27,7 @@ from shardkv.protocol import (
     in_epoch,
     prefixes,
 )
-from shardkv.replies import OK_FIELDS, Reply, decode_reply, statuses_of
+from shardkv.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
 from shardkv.shell import command
 
 ANSWER_S = 1.0
@@ -79,12 +79,18 @@ async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) ->
     return reply
 
 
-async def shards_in_state(group: ShardGroup, state: str, num: int) -> set[int]:
-    """Ask any peer of the group which shards change `num` has put into this `state`, such as "serving" or "frozen". The
-    peer may lag behind its leader. Raises `Unavailable` if no peer answers, and `CodecError` if the reply is malformed."""
+async def shard_statuses(group: ShardGroup) -> list[ShardStatus]:
+    """Ask any peer of the group for the states of its shards. The peer may lag behind its leader.
+
+    Raises `Unavailable` if no peer answers, and `CodecError` if the reply is malformed.
+    """
     reply = decode_reply(await group.call(Method.STATUS, [], deadline_s=ANSWER_S), OK_FIELDS[Method.STATUS])
-    rows = statuses_of(reply) if reply.code is Code.OK else []
-    return {row.shard for row in rows if (row.state, row.num) == (state, num)}
+    return statuses_of(reply) if reply.code is Code.OK else []
+
+
+async def shards_in_state(group: ShardGroup, state: str, num: int) -> set[int]:
+    """Return the shards that change `num` has put into this `state`, such as "frozen", by `shard_statuses`."""
+    return {row.shard for row in await shard_statuses(group) if (row.state, row.num) == (state, num)}
 
 
 class GroupInEpoch:

@@ -265,11 +265,14 @@ class MoveCalls:
             await trio.sleep(ANSWER_S)
 
     async def keep(self, *, may_refuse: bool) -> bool:
-        """Tell the shard's old group to serve it again, because the change is cancelled. Returns True if the group does so,
-        or has lost its data anyway. If it refuses, return False if `may_refuse` is set, and otherwise raise
-        `UnexpectedReply`."""
+        """Tell the shard's old group to serve it again, because the change is cancelled. Return whether it does.
+
+        Raises `UnexpectedReply` if the real group refuses, unless `may_refuse` is set.
+        """
         reply = await self.command(self.source, "keep", Keep(self.shard, self._num))
-        kept = reply.code is Code.OK or has_lost_it(reply)
+        if has_lost_it(reply):
+            return False  # a stand-in on empty disks counts as silence: the real group must still be told
+        kept = reply.code is Code.OK
         if not kept and not may_refuse:
             raise self._unexpected(self.source, "keep", reply)
         return kept

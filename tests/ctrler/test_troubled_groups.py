@@ -288,7 +288,7 @@ async def test_a_source_on_new_disks_cancels_the_change_and_names_the_way_out(ri
     with pytest.raises(Refused, match="group 1 has lost its data; run `shardkv recover 1`"):
         await controller.move(0, 2)
     status = await controller.status()
-    assert (status.current, status.trouble, status.left) == (2, "", {})
+    assert (status.current, status.trouble, status.left) == (2, "", {1: 1})
 
 
 @on_fakes

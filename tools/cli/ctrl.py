@@ -131,7 +131,9 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
     for gid, count in found["left"].items():
         hint = "" if int(gid) in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
         what = "cleaned up there" if int(gid) in members else "deleted there"
-        click.echo(f"  group {gid} does not answer: {count} shards are still to be {what}{for_this_cluster(hint)}")
+        click.echo(
+            f"  group {gid} does not answer from its own disks: {count} shards are still to be {what}{for_this_cluster(hint)}"
+        )
 
 
 @ctrl.command()

@@ -148,6 +148,8 @@ def _shard_texts(health: Health) -> Iterator[str]:
         new = "NOT SERVED, there is no configuration" if any(step.is_due for step in health.steps) else new
         yield f"shards: {f'all {len(routing.current.shards)} are served' if routing.current.num else new}"
     refused = {gid for gid, group in health.groups.items() if group.refused and group.leader is None}
+    leaders = {gid: group.leader for gid, group in health.groups.items() if gid and group.leader is not None}
+    states = {(gid, shard): state for gid, leader in leaders.items() for shard, state, *_ in leader["shards"]}
     reasons: dict[str, list[int]] = {}
     for shard, gid in health.unserved.items():
         if shard in health.unreadable:
@@ -159,12 +161,31 @@ def _shard_texts(health: Health) -> Iterator[str]:
         elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
             why = f"they are moving to group {target}: see `shardkv ctrl status`"
         else:
-            why = f"group {gid} owns them, but does not serve them" if gid else "no group owns them"
+            why = (
+                _why_the_owner_does_not_serve(gid, states.get((gid, shard), "absent")) if gid else "no group owns them"
+            )
         reasons.setdefault(why, []).append(shard)
     for why, shards in reasons.items():
         more = f" and {len(shards) - SHARDS_SHOWN} more" if len(shards) > SHARDS_SHOWN else ""
         what = "NOT CHECKED" if health.unserved[shards[0]] in refused else "NOT SERVED"
         yield f"shards {what}: {', '.join(map(str, shards[:SHARDS_SHOWN]))}{more}: {why}"
+
+
+def _why_the_owner_does_not_serve(gid: int, state: str) -> str:
+    """Name the way out for shards that no change moves, by their `state` at their owner's leader."""
+    text = f"group {gid} owns them, but does not serve them"
+    if state == "frozen":
+        return (
+            f"{text}: they are still frozen for a move that has ended. The controllers usually undo that within 15 "
+            "seconds. If not, and the group runs on its newest disks, move one of them to another group: "
+            "`shardkv ctrl move SHARD GID`"
+        )
+    if state == "absent":
+        return (
+            f"{text}. If it was started on empty disks, stop it and start it from its own. If those are lost, see "
+            "`shardkv recover --help`"
+        )
+    return text
 
 
 def _level_text(rows: list[PeerRow]) -> str:

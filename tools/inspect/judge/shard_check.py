@@ -143,6 +143,18 @@ def frozen(groups: Mapping[int, Group], known: InForce) -> set[int]:
     return {shard for shard, record in records if record.state == "frozen"} - served
 
 
+def left_frozen(group: Group, known: InForce) -> set[int]:
+    """Return the shards that the group owns, but still holds frozen for a change that has ended."""
+    applied = max((log.facts.applied[1] for log in group.logs if log.facts.applied), default=0)
+    if any(log.shape.last.index > applied for log in group.logs):
+        return set()  # a later entry may serve them again
+    owned = {shard for shard, gid in enumerate(known.stage.owners) if gid == group.gid}
+    records = _stored(group).items()
+    return owned & {
+        shard for shard, record in records if record.state == "frozen" and record.num <= known.stage.current
+    }
+
+
 def has_a_stray_copy(group: Group, known: InForce) -> bool:
     """Whether the group may have served a shard that the configurations did not leave to it, or has had it taken away."""
     stage, peers = known.stage, [log.facts for log in group.logs]

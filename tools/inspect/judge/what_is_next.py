@@ -14,7 +14,7 @@ from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding
 from shardkv.tools.inspect.judge.member_check import Members
 from shardkv.tools.inspect.judge.peer_check import only_its_state
-from shardkv.tools.inspect.judge.shard_check import InForce, frozen
+from shardkv.tools.inspect.judge.shard_check import InForce, frozen, left_frozen
 from shardkv.tools.inspect.words import named
 
 
@@ -111,6 +111,7 @@ def _not_served(now: Situation, members: Members, known: InForce | None) -> Iter
     """What would have no service if all peers were started."""
     reasons: dict[str, list[int]] = {}
     moving = frozen(members.groups, known) if known else ()
+    stuck = {shard for group in members.groups.values() if known for shard in left_frozen(group, known)}
     for shard, gid in enumerate(known.stage.owners if known else ()):
         if gid in now.left_out | now.retired:
             reasons.setdefault("until a recovery is finished", []).append(shard)
@@ -118,6 +119,8 @@ def _not_served(now: Situation, members: Members, known: InForce | None) -> Iter
             reasons.setdefault(f"while group {gid} has no majority", []).append(shard)
         elif shard in moving and known:
             reasons.setdefault(f"until change {known.stage.posted} has gone on", []).append(shard)
+        elif shard in stuck:
+            reasons.setdefault(f"while frozen at group {gid}, for a move that has ended", []).append(shard)
     for why, shards in reasons.items():
         yield Finding("note", "not-served", TOGETHER, f"{named('shard', shards)} cannot be served {why}")
     if 0 in now.down or (now.num == 0 and not now.members and (now.due or now.has_a_past)):
