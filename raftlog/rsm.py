@@ -167,6 +167,8 @@ class Rsm:
         self.on_state_hash: Callable[[LogId, bytes], None] | None = None
         """If set, this is called with a log position and the state's hash there, at the positions where peers compare their
         states (see `shardkv.raftlog.integrity`)."""
+        self.on_applied: Callable[[], None] | None = None
+        """If set, this is called after each entry. A test's audit of a restart waits with it for the end of the replay."""
         self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
         """If set, this hook can keep a record of each write of effects to state/ (a flush). It is called inside the flush's
         transaction, on the writer's thread. It gets the state before the flush, the entries applied since, their effects,
@@ -232,6 +234,8 @@ class Rsm:
             self.applied = entry.id
             if self.record_flush is not None:
                 self._unrecorded.append(entry)
+            if self.on_applied is not None:
+                self.on_applied()
             if entry.id.index % EVERY == 0 and self.on_state_hash is not None:
                 self.on_state_hash(entry.id, self.state_hash())
             if ours is not None:

@@ -247,7 +247,9 @@ def _serve(
     import trio
 
     run, create = host(settings)
+    from shardkv.peer.hardware import AUDITOR
     from shardkv.store.engine import StoreError
+    from shardkv.tools.audit.processes import audit_if_asked
     from shardkv.tools.cluster.cut_file import obey_cuts
 
     if failpoints is not None and (wrong := _arm(failpoints, report)):
@@ -256,6 +258,8 @@ def _serve(
         warnings = [*warnings, f"{HAS_FAILPOINTS}; set now: {failpoints or 'none'}"]
     if file and is_loopback(settings.listen[0]) and obey_cuts(file.absolute().parent, settings.name, report):
         warnings = [*warnings, "a test may cut this peer off from others, or break its disk: it obeys run/cuts"]
+    if file and is_loopback(settings.listen[0]):
+        AUDITOR[:] = [partial(audit_if_asked, file.absolute().parent)]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
     # Nearly all objects so far stay for ever, so the garbage collector can ignore them.
@@ -405,6 +409,7 @@ async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -
 def prepare(arguments: Sequence[str]) -> None:
     """Load what each peer would load for itself (see `shardkv.tools.cluster.fork_server`)."""
     for module in (
+        "shardkv.tools.audit.processes",
         "shardkv.tools.cluster.cut_file",
         "shardkv.tools.cluster.files.peer_directory",
         "shardkv.tools.cluster.processes",

@@ -20,6 +20,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import ConfigAfter
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import InitialState
@@ -28,6 +29,14 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import Reserve
 from shardkv.store.segments import DiskFiles, Files
 from shardkv.store.writer import ThreadWriter
+
+OnStarted = Callable[[Node], None]
+AUDITOR: list[Callable[[PeerSettings, StateMachine], OnStarted]] = []
+"""What carries out `Hardware.audit` in this process, if anything does."""
+
+
+def no_audit(node: Node) -> None:
+    """Do nothing, for a start that no test audits."""
 
 
 def boot_clock() -> float:
@@ -42,6 +51,10 @@ class Hardware:
     def __init__(self) -> None:
         self.clock: Callable[[], float] = boot_clock
         self.wall_ms: Callable[[], int] = wall_ms
+
+    def audit(self, settings: PeerSettings, machine: StateMachine) -> OnStarted:
+        """Let a test read the disk before `open`. Call the result with the node before it runs (`shardkv.tools.audit`)."""
+        return AUDITOR[0](settings, machine) if AUDITOR else no_audit
 
     def open(
         self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None

@@ -21,12 +21,13 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError
 from shardkv.peer.members import find_members
 from shardkv.peer.status import PeerStatus
-from shardkv.places import PEER_PREFIX, peer_name
+from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import release_reserve
+from shardkv.tools.audit.processes import AuditFile
 from shardkv.tools.cluster.cut_file import DISK_ERROR, CutFile, Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.settings import share_token
@@ -72,6 +73,7 @@ class ProcessCluster(Cluster):
         self._local.failpoints = self._failpoints
         self._allows_cuts = cuts
         self._cut_file: CutFile | None = None
+        self._audit = AuditFile(self._local.folder)
         self._turn = trio.Lock()
         self._traps: list[ProcessTrap] = []
         self._ended_by_test: dict[tuple[str, int], str] = {}
@@ -313,7 +315,10 @@ class ProcessCluster(Cluster):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        __tracebackhide__ = True
         await self._end_all()
+        if error is None:
+            self._audit.results().check()
 
     def __enter__(self) -> Self:
         if trio.lowlevel.in_trio_run():
@@ -324,7 +329,10 @@ class ProcessCluster(Cluster):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        __tracebackhide__ = True
         self.end()
+        if error is None:
+            self._audit.results().check()
 
     def end(self) -> None:
         """End all processes with `kill -9`. Does nothing if there are none."""
@@ -341,12 +349,15 @@ class ProcessCluster(Cluster):
             )
         self._down_at_end, self._failing = None, {}
         try:
+            if (self.folder / MANIFEST_FILE).exists():  # the peers of a new cluster have nothing to recover yet
+                self._audit.open()
             if self._allows_cuts:
                 with self._local.locked():
                     self._local.prepare(self.layout)
                 self._cut_file = CutFile(self.folder)
                 self._cut(Cuts())
             await self.up(self.layout)
+            self._audit.open()
         except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
             await self._end_all()
             raise
@@ -358,6 +369,7 @@ class ProcessCluster(Cluster):
         finally:
             with trio.CancelScope(shield=True):
                 await self._local.kill_all()
+            self._audit.close()
             if self._cut_file is not None:
                 self._cut_file.close()
                 self._cut_file, self._cuts, self._disk_faults = None, Cuts(), {}

@@ -30,6 +30,7 @@ from shardkv.tools.pytest_plugin.items import is_simulated, seed_id, state_if_an
 from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_of, seeds_to_run
 
 pytest_plugins = (
+    "shardkv.tools.pytest_plugin.audit",  # the restarts of peers
     "shardkv.tools.pytest_plugin.both",  # tests that run on both kinds of cluster
     "shardkv.tools.pytest_plugin.network",  # tests that run in the fixture `world`
     "shardkv.tools.pytest_plugin.shrink",  # `--shrink`

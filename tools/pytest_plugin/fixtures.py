@@ -18,6 +18,7 @@ from shardkv.tools.pytest_plugin.options import given, seeds_of
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
+    from shardkv.tools.audit.results import Results
     from shardkv.tools.harness.process_cluster import ProcessCluster
     from shardkv.tools.sim.both import ClusterFactory
     from shardkv.tools.sim.world import Simulation
@@ -49,6 +50,7 @@ def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[S
     item = request.node
     simulation = Simulation(shardkv_seed, limit_of(item))
     state_of(item).notes.append(lambda: [*simulation._story(), reproduce(item, shardkv_seed)])
+    state_of(item).audits.append(lambda: simulation._audit)
     yield simulation
 
 
@@ -67,6 +69,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
         cluster = ProcessCluster(folder, **layout) if machine is None else ProcessGroup(folder, machine, **layout)
         made.append(cluster)
         state_of(request.node).notes.append(cluster._report)
+        state_of(request.node).audits.append(cluster._audit.results)
         return cluster
 
     yield make
@@ -93,6 +96,7 @@ def shardkv_both(
     factory._folder = tmp_path_factory.mktemp(f"{half_of(item).kind}-cluster-")  # `tmp_path` may go with its test
     state.notes.append(factory._report)
     if half_of(item).kind == "real":
+        state.audits.append(lambda: _real_restarts(factory))
         yield factory
     else:
         with closing(_new_world(item, shardkv_seed)) as made, pytest.MonkeyPatch.context() as patch:
@@ -120,12 +124,19 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
             cluster_world._check_faults()
 
 
+def _real_restarts(factory: ClusterFactory) -> Results | None:
+    from shardkv.tools.harness.process_cluster import ProcessCluster
+
+    return factory._cluster._audit.results() if isinstance(factory._cluster, ProcessCluster) else None
+
+
 def _new_world(item: pytest.Item, seed: int) -> World:
     from shardkv.tools.simnet import World
 
     state = state_of(item)
     plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
     made = state.world = World(seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
+    state.audits.append(lambda: getattr(made._guest, "_audit", None))
     if state.play is not None:
         made._attach(state.play)
     return made

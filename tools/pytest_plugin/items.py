@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,6 +17,7 @@ from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
 if TYPE_CHECKING:
     import pytest
 
+    from shardkv.tools.audit.results import Results
     from shardkv.tools.sim.both import ClusterFactory
     from shardkv.tools.sim.point_sweep import Run
     from shardkv.tools.simnet import World
@@ -47,6 +49,10 @@ class State:
 
     notes: list[Callable[[], list[str]]] = field(default_factory=list)
     """Functions that give further lines for the report of the test. They are called only if it fails."""
+    audits: list[Callable[[], Results | None]] = field(default_factory=list)
+    """Functions that give the audited restarts of each of its clusters, or None if that was not started."""
+    restarts: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The restarts of all its plays, counted by how far they were audited, and why not further."""
     world: World | None = None
     """Its simulated network, when it has been made."""
     factory: ClusterFactory | None = None

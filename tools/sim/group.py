@@ -416,6 +416,7 @@ class SimGroup:
     def _start_node(self, peer: int, host: SimHost, hardware: SimHardware, machine: StateMachine) -> None:
         world, fatal = self._world, partial(self._die, peer)
         is_controller = self._gid == 0 and isinstance(machine, KvMachine)
+        audit = hardware.audit(None, machine)
         disk = hardware.recover(machine, "", None, config_after if is_controller else None)
         initial = disk.initial
         self._repaired += [(peer, note) for note in initial.repaired]
@@ -438,6 +439,7 @@ class SimGroup:
             lease_reads=self._reads_by_lease(peer, config),
             compare=self._compare,
         )
+        audit(node)
         transport.listen(peer, node.at_once(node.deliver) if world._turns_at_once else node.deliver)
         forming = self._forming(host, node, initial)
         server = None

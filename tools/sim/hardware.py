@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from shardkv.peer.disk import PeerDisk, PeerEngine, with_state
-from shardkv.peer.hardware import Hardware
+from shardkv.peer.hardware import Hardware, OnStarted, no_audit
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
@@ -23,6 +23,7 @@ from shardkv.raftlog.types import InitialState
 from shardkv.store.engine import StoreError, Writer
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
+from shardkv.tools.audit.restart import begin_audit
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.world import SimWorld
@@ -78,6 +79,15 @@ class SimHardware(Hardware):
         self._watched = watched
         self._sessions_max = sessions_max
         self._died = died
+
+    def audit(self, settings: PeerSettings | None, machine: StateMachine) -> OnStarted:
+        """See `Hardware`."""
+        world, name = self._world, self._host.name
+        if world._audit is None:
+            return no_audit
+        disks = (world._disks.get((name, kind)) for kind in ("log", "state"))
+        log, state = (None if disk is None else MemoryEngine(disk) for disk in disks)
+        return begin_audit(name, log, state, machine, world._audit.add)
 
     def open(
         self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None

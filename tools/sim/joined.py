@@ -14,6 +14,7 @@ from typing import Literal
 
 from shardkv.places import split_name
 from shardkv.raftlog.net.access import Role
+from shardkv.tools.audit.results import Results
 from shardkv.tools.common.cuts import between
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.network import RELIABLE
@@ -83,7 +84,7 @@ class JoinedWorld(SimWorld):
             wire.seed, wire._simulation.nursery, JoinedNetwork(wire, wire.rng("cluster")), DiskConditions()
         )
         self._wire = wire
-        self._watch = Watch()
+        self._watch, self._audit = Watch(), Results()
         self.now = wire.now
 
     def note(self, text: str) -> None:

@@ -17,6 +17,7 @@ from shardkv.errors import leaves
 from shardkv.peer.settings import PAST_BYTES
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
+from shardkv.tools.audit.results import Results
 from shardkv.tools.common.cuts import Link
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.harness.crash_points import down_lines
@@ -71,6 +72,8 @@ class SimWorld:
         all messages that arrive at the same time."""
         self._watch: Watch | None = None
         """Checks each step of each peer that starts from now on."""
+        self._audit: Results | None = None
+        """Gets the result of each restart from now on. Without it, no restart is audited."""
         self._story: list[tuple[float, str]] = []
         """The notes, with their times."""
         self._boots: dict[str, int] = {}
@@ -246,6 +249,7 @@ class Simulation:
         self.limit_s = limit_s
         self._world: SimWorld | None = None
         self._ended_s = 0.0
+        self._audit = Results()
 
     def __call__(
         self,
@@ -270,11 +274,12 @@ class Simulation:
         async def watched(world: SimWorld) -> T:
             __tracebackhide__ = True
             self._world = world
-            world._watch = Watch()
+            world._watch, world._audit = Watch(), self._audit
             root = trio.lowlevel.current_task()
             world.net.later(self.limit_s * JUST_BEFORE, lambda: places.extend(hangs.waiting(root)))
             try:
                 result = await body(world)
+                self._audit.check()
                 world._check_faults()
                 return result
             finally:

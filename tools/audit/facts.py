@@ -1,0 +1,88 @@
+"""What the audit compares. A fact has a name and a value in words, and two sides agree if their words are equal."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+from zlib import crc32
+
+from shardkv.config import NSHARDS
+from shardkv.ctrler.service import configuration
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.types import Entry, HardState, LogId, Member, Membership, Mode
+from shardkv.store.engine import ReadTxn
+from shardkv.tools.inspect.words import position
+
+Facts = dict[str, str]
+
+
+class RaftFields(NamedTuple):
+    """What a Raft core begins with. `snapshot` is the position of the stored state, or None if the peer needs a new one."""
+
+    hard: HardState
+    base: LogId
+    entries: Sequence[Entry]
+    members: Membership
+    committed_members: Membership
+    snapshot: LogId | None
+
+    @property
+    def last(self) -> LogId:
+        """Return the position at which the log ends."""
+        return self.entries[-1].id if self.entries else self.base
+
+    def facts(self) -> Facts:
+        """Describe all fields."""
+        return vote_facts(self.hard) | {
+            "members": _membership(self.members),
+            "last entry": position(self.last),
+            "commit index": str(self.hard.commit),
+            "committed members": _membership(self.committed_members),
+            "entries": f"{len(self.entries)} after {position(self.base)} (checksum {_checksum(self.entries):08x})",
+            "highest entry ever stored": position(self.hard.highest),
+            "mode": mode_words(self.hard),
+            "snapshot": "none" if self.snapshot is None else position(self.snapshot),
+        }
+
+
+def vote_facts(hard: HardState) -> Facts:
+    """Describe the term and the vote."""
+    return {"term": str(hard.term), "vote": "none" if hard.vote is None else f"peer {hard.vote}"}
+
+
+def mode_words(hard: HardState) -> str:
+    """Say whether the peer may vote."""
+    return f"recovering to {position(hard.recover_to)}" if hard.mode is Mode.RECOVERING else hard.mode.name.lower()
+
+
+def state_facts(machine: StateMachine, view: ReadTxn, time_ms: int, members: Membership) -> Facts:
+    """Describe the state at the end of a replay."""
+    state = f"hash {machine.state_hash(view).hex()}"
+    if isinstance(machine, KvMachine) and (config := configuration(view, NSHARDS))["num"]:
+        unfinished = f" with change {config['next']} unfinished" if config["next"] else ""
+        state = f"configuration {config['num']}{unfinished} ({state})"
+    return {
+        "state after the replay": state,
+        "time after the replay": f"{time_ms} ms",
+        "members after the replay": _membership(members),
+    }
+
+
+def _checksum(entries: Sequence[Entry]) -> int:
+    checksum = 0
+    for entry in entries:
+        heading = f"{position(entry.id)} {entry.kind.name} {entry.time_ms} {entry.level}"
+        checksum = crc32(entry.data, crc32(heading.encode(), checksum))
+    return checksum
+
+
+def _membership(members: Membership) -> str:
+    details = [f"level {members.level}", f"next id {members.next_id}"]
+    details += [f"peer {one.id} added at {one.address!r}" for one in members.additions]
+    learners = f" and the learners {_peers(members.learners)}" if members.learners else ""
+    return f"the voters {_peers(members.voters)}{learners} ({', '.join(details)})"
+
+
+def _peers(members: Sequence[Member]) -> str:
+    return f"[{', '.join(f'{one.id} on disk {one.incarnation}' for one in members)}]"

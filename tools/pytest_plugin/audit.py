@@ -1,0 +1,62 @@
+"""Fail a test in which a peer has recovered wrongly, and count the audited restarts (`shardkv.tools.audit`)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from shardkv.tools.pytest_plugin.items import state_if_any, state_of
+
+if TYPE_CHECKING:
+    from shardkv.tools.audit.results import Results
+
+RESTARTS = "shardkv_restarts"
+"""The attribute of a test's last report with its counts. Unlike the test's state, a report comes back from xdist."""
+
+
+def _results(item: pytest.Item) -> list[Results]:
+    """Return the results of each cluster that the test has started."""
+    state = state_if_any(item)
+    return [] if state is None else [found for find in state.audits if (found := find()) is not None]
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Check the restarts. pytest gets here only if the test itself has passed."""
+    __tracebackhide__ = True
+    for results in _results(item):
+        results.check()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+    """Add wrong restarts to the report of any other failure, which they may explain, and count all at the end."""
+    outcome = yield
+    if outcome.excinfo is not None or state_if_any(item) is None:
+        return
+    report, state = outcome.get_result(), state_of(item)
+    if report.failed and (lines := [line for results in _results(item) for line in results.take_failure()]):
+        report.sections.append(("shardkv restarts", "\n".join(lines)))
+    if report.when != "teardown":
+        return
+    state.restarts.update((one.extent, one.gap) for results in _results(item) for one in results.restarts)
+    state.audits.clear()  # they keep whole worlds in memory
+    if state.reported and state.restarts:  # the runs of a sweep add up until its last one
+        setattr(report, RESTARTS, [[*kind, count] for kind, count in state.restarts.items()])
+        state.restarts.clear()
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Say how many restarts were audited, and why the others were not."""
+    gaps: dict[str, Counter[str]] = {"fully": Counter(), "partly": Counter(), "not": Counter()}
+    for reports in terminalreporter.stats.values():
+        for extent, gap, count in (row for report in reports for row in getattr(report, RESTARTS, ())):
+            gaps[extent][gap] += count
+    if total := sum(counts.total() for counts in gaps.values()):
+        terminalreporter.write_line(f"shardkv: {gaps.pop('fully').total()} of {total} restarts fully audited")
+        for extent, counts in gaps.items():
+            for gap, count in sorted(counts.items()):
+                terminalreporter.write_line(f"  {count} {extent} audited: {gap}")
