@@ -163,6 +163,7 @@ class RaftReplica(Replica):
         self._offered: Callable[[int], int | None] = lambda peer: None
         hardware = hardware or Hardware()
         self._die = hardware.die
+        audit = hardware.audit(settings, machine)
         disk = hardware.open(settings, machine, damage, config_after)
         self.databases = hardware.databases(settings, disk)
         self.boot, self._repaired = disk.initial.boot, disk.initial.repaired
@@ -203,6 +204,7 @@ class RaftReplica(Replica):
         self._members = MemberWatch(
             settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
         )
+        audit(self.node)
 
     def _store_fork(self, text: str) -> None:
         try:
