@@ -135,6 +135,22 @@ def test_a_program_may_import_shardkv_and_then_start_pytest(installed: Install, 
     assert done.returncode == 0 and "1 passed in" in done.stdout, done.stdout
 
 
+NOT_REWRITTEN = """
+import shardkv.raftlog.core
+
+def test_it():
+    assert "@pytest_ar" in globals() and "@pytest_ar" not in vars(shardkv.raftlog.core)
+"""
+
+
+@pytest.mark.slow
+def test_pytest_rewrites_the_tests_but_not_shardkv_and_can_run_twice(installed: Install, tmp_path: Path) -> None:
+    lay_out(tmp_path, {"test_one.py": NOT_REWRITTEN})
+    run = f"pytest.main(['-W', 'error', *{WITHOUT_HYPOTHESIS}])"
+    done = installed.run("python", "-c", f"import pytest; raise SystemExit({run} or {run})", cwd=tmp_path)
+    assert done.returncode == 0 and done.stdout.count("1 passed in") == 2, done.stdout
+
+
 @pytest.mark.slow
 @pytest.mark.process
 def test_the_demo_passes_outside_the_checkout(installed: Install, tmp_path: Path) -> None:

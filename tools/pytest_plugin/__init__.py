@@ -20,6 +20,7 @@ from typing import Any
 
 import pytest
 
+from shardkv.tools.pytest_plugin.bytecode import use_installed_bytecode
 from shardkv.tools.pytest_plugin.fixtures import FIXTURES, add_fixtures
 from shardkv.tools.pytest_plugin.fixtures import shardkv_both as shardkv_both
 from shardkv.tools.pytest_plugin.fixtures import shardkv_cluster as shardkv_cluster
@@ -58,6 +59,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(hookwrapper=True)
 def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) -> Generator[None, Any, None]:
     """Add the options when the project has added its own."""
+    use_installed_bytecode(early_config)  # before a conftest.py imports shardkv
     if (options := options_of(early_config)) is not None:
         options.hide_values(args)
     yield
