@@ -88,7 +88,8 @@ pins: setup ## Pin the newest versions of all packages in .ci/constraints.txt
 	@$(call aside,uv,uv)
 	.ci/pins .venv/uv/bin/uv aetcd diskcache $(OTHER_TOOLS) $(SERVICES)
 
-demo: setup ## Watch a controller group lose a peer, go on, and get it back: 3 and 5 peers
+demo: ## Watch a controller group lose a peer, go on, and get it back: 3 and 5 peers
+	@.ci/setup $(PYTHON) --without-dev
 	$(SHARDKV) demo
 	$(SHARDKV) demo --down leader
 

@@ -177,8 +177,8 @@ def test_each_dependency_has_a_pin_within_its_bounds_up_to_python_3_14(python: s
         assert needed.name in pins and pins[needed.name] in needed.specifier, f"{needed}: run `make pins`"
 
 
-@pytest.mark.slow
-def test_the_pinned_version_is_installed_also_after_the_pin_has_changed(machine: Machine, tiny: Path) -> None:
+def index_with_dep(tiny: Path) -> dict[str, str]:
+    """Make three versions of the package `dep`. Return the variables with which pip finds only them."""
     (index := tiny.parent / "index").mkdir()
     for version in (1, 2, 3):
         files = {
@@ -189,10 +189,28 @@ def test_the_pinned_version_is_installed_also_after_the_pin_has_changed(machine:
         with zipfile.ZipFile(index / f"dep-{version}-py3-none-any.whl", "w") as wheel:
             for name, text in files.items():
                 wheel.writestr(f"dep-{version}.dist-info/{name}", text)
+    return {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(index)}
+
+
+@pytest.mark.slow
+def test_the_demo_installs_no_package_of_the_tests_and_accepts_a_full_environment(machine: Machine, tiny: Path) -> None:
+    index = index_with_dep(tiny)
+    (tiny / "needs.txt").write_text("dep; extra == 'dev'")
+    demo = ("make", "-s", "demo", "SHARDKV=:")
+    assert machine.run(*demo, cwd=tiny, **index)[1][-1] == "set-up: done"
+    assert works(machine, tiny) and not any(tiny.glob(".venv/lib/*/site-packages/dep-*"))
+    assert machine.run(*demo, cwd=tiny) == (0, [])
+    assert machine.set_up(tiny, **index)[0] == 0 and any(tiny.glob(".venv/lib/*/site-packages/dep-*"))
+    assert machine.run(*demo, cwd=tiny) == machine.set_up(tiny) == (0, [])
+
+
+@pytest.mark.slow
+def test_the_pinned_version_is_installed_also_after_the_pin_has_changed(machine: Machine, tiny: Path) -> None:
+    index = index_with_dep(tiny)
     (tiny / "needs.txt").write_text("dep")
     for version in (1, 2):
         (tiny / ".ci/constraints.txt").write_text(f"dep=={version}")
-        assert machine.set_up(tiny, PIP_NO_INDEX="1", PIP_FIND_LINKS=str(index))[0] == 0
+        assert machine.set_up(tiny, **index)[0] == 0
         assert any(tiny.glob(f".venv/lib/*/site-packages/dep-{version}.dist-info"))
 
 
