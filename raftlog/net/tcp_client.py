@@ -155,6 +155,13 @@ class TcpTransport:
         if self._nursery is not None:
             self._nursery.start_soon(self._keep, peer, link)
 
+    def dial_now(self, peer: int) -> None:
+        """End the pause before the next dial, because this peer has shown that it runs."""
+        link = self._links.get(peer)
+        # Only after a failed dial: two peers whose connections keep breaking would otherwise wake each other for ever.
+        if link is not None and link.failures and link.outbox is None:
+            link.scope.cancel()
+
     def forget(self, peer: int) -> None:
         """Close the connection to a peer, and make no new one."""
         if (link := self._links.pop(peer, None)) is not None:

@@ -123,6 +123,7 @@ class MemberWatch:
 
     def on_hello(self, peer: int, address: str) -> None:
         """A peer of the group has connected, and says where it listens."""
+        self._transport.dial_now(peer)
         with suppress(CodecError):
             self._named[peer] = checked_address(address)
             if peer not in self._book.peers:

@@ -113,6 +113,18 @@ async def test_a_silent_peer_is_dialled_again_and_does_not_count_as_unreachable(
         assert transport.reaches(1)
 
 
+async def test_a_peer_that_shows_itself_is_dialled_at_once(world: World, server: TcpServer) -> None:
+    async with sending([]) as transport:
+        for _ in range(5):
+            world.net.hosts["server"].kill()
+            await trio.sleep(3)
+            world.net.hosts["server"].start()
+            for _ in range(50):  # also during the dial and the connection, which must go on
+                transport.dial_now(1)
+                await trio.sleep(0.001)
+            assert transport.reaches(1)
+
+
 async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: World, server: TcpServer) -> None:
     await trio.sleep(1)
     async with TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
