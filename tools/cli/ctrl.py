@@ -131,9 +131,8 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
     for gid, count in found["left"].items():
         hint = "" if int(gid) in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
         what = "cleaned up there" if int(gid) in members else "deleted there"
-        click.echo(
-            f"  group {gid} does not answer from its own disks: {count} shards are still to be {what}{for_this_cluster(hint)}"
-        )
+        why = f"group {gid} does not answer, or runs on empty disks"
+        click.echo(f"  {why}: {count} shards are still to be {what}{for_this_cluster(hint)}")
 
 
 @ctrl.command()

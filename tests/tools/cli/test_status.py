@@ -154,6 +154,14 @@ def test_shards_that_their_owner_has_lost_are_named(status):
     told = status(peers)
     assert (told.code, told.rows[1, 0]["unserved"]) == (1, [0, 1])
     assert "shards NOT SERVED: 0, 1: group 1 owns them, but does not serve them" in told.text
+    assert "start it from its own" in told.text
+
+
+def test_a_shard_that_stays_frozen_has_a_way_out(status):
+    peers = Peers({0: [0], 1: [0]})
+    peers.said[1, 0]["shards"][1][1] = "frozen"
+    told = status(peers)
+    assert told.code == 1 and "NOT SERVED: 1: " in told.text and "shardkv ctrl move SHARD GID" in told.text
 
 
 def test_controllers_without_a_configuration_are_fine_only_in_a_new_cluster(status):
