@@ -24,7 +24,8 @@ The last case is the expensive one. The peer may have acknowledged the lost entr
 peer does not vote, campaign or count for a majority. So it cannot help to elect a leader that lacks a committed
 entry. `HardState.log_end` shows that the last entries are missing even if nothing else does.
 
-The only voter of a group cannot get entries from anybody. It refuses to start.
+The only voter of a group cannot get entries from anybody. It refuses to start. But a damaged log may hide that a peer is
+the only voter. So readable entries behind the damage are saved before they are cut (docs/internals/log-repair.md).
 """
 
 from __future__ import annotations
@@ -81,6 +82,9 @@ REPAIR = durable_step("start.repair", "a damaged log is repaired")
 ConfigAfter = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
 """Of a controller: the numbers of the configuration and of an unfinished change, once state/ has applied these entries."""
 
+SaveCut = Callable[[Sequence[Entry]], str]
+"""Stores entries durably outside log/, and returns the name of the place. Raises `StoreError` if it cannot."""
+
 Base = tuple[LogId, Membership]
 """A position after which a log can begin, and the membership at that position."""
 
@@ -92,14 +96,16 @@ def recover(
     renewed: str = "",
     config_after: ConfigAfter | None = None,
     alone: bool = False,
+    save_cut: SaveCut | None = None,
 ) -> InitialState:
     """Read and check a peer's databases, repair what can be repaired, and record the start.
 
     * `renewed`: why state/ was just replaced by an empty one.
     * `alone`: the settings name no other peer. That counts if the disk's members are lost.
+    * `save_cut`: gets the readable entries that a repair is about to cut. Only a throwaway copy of a disk needs none.
 
-    Raises `StateLost` if state/ cannot be used, and `CorruptLog` for damage that cannot be repaired. Then nothing was
-    changed, except that an interrupted installation may have been finished.
+    Raises `StateLost` if state/ cannot be used, `CorruptLog` for damage that cannot be repaired, and what `save_cut`
+    raises. Then nothing was changed, except that an interrupted installation may have been finished.
     """
     applied = _stored_state(state)
     earlier_notes = [f"state/ was emptied: {renewed}"] if renewed else []
@@ -109,7 +115,7 @@ def recover(
     try:
         initial = _read_intact_log(log, applied[0])
     except (CorruptLog, CorruptRecord) as problem:
-        repairs = _repair(log, applied, alone) or [str(problem)]
+        repairs = _repair(log, applied, alone, save_cut) or [str(problem)]
         try:
             initial = _read_intact_log(log, applied[0])
         except CorruptRecord as error:  # the caller would take that for damage of state/
@@ -318,7 +324,7 @@ class _Entries:
     """The index of the last record, readable or not."""
 
 
-def _repair(log: Engine, applied: Base, alone: bool) -> list[str]:
+def _repair(log: Engine, applied: Base, alone: bool, save_cut: SaveCut | None) -> list[str]:
     """Repair log/ in one transaction, and return what was wrong, one line each.
 
     Raises `CorruptLog` if no repair is safe. That aborts the transaction, as a crash does.
@@ -338,6 +344,11 @@ def _repair(log: Engine, applied: Base, alone: bool) -> list[str]:
                 notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
             _refuse_if_only_voter(entries, base, last, alone, owner_of(txn))
             hard = _owing(hard, entries)
+
+        cut = [entry for index, entry in entries.good.items() if index > last.index]
+        if cut and save_cut is not None:
+            place = save_cut(cut)  # before the commit, so that a crash leaves them in at least one place
+            notes.append(f"the readable entries from {cut[0].index} to {cut[-1].index} were cut, and saved in {place}")
 
         _write_repaired(txn, base, last, hard)
         REPAIR.commit.reach()
@@ -504,7 +515,7 @@ def _refuse_if_only_voter(
     `owner` is the peer and the incarnation of this disk, if its stamp can be read.
 
     A damaged log allows only a guess. A wrong one never endangers Raft: whatever members the rest names, the peer neither
-    votes nor leads until it has all lost positions again.
+    votes nor leads until it has all lost positions again. Nor does it destroy readable entries, which are saved.
     """
     kept, latest = _memberships(entries, base, last)
     has_entries_behind_damage = max(entries.good, default=0) > last.index

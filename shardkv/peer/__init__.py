@@ -6,6 +6,7 @@ status, admin, metrics         what a peer says about itself
 tokens                         who may call
 askers                         tells the journal who has asked for a change
 disk, first_format             opens, repairs and watches the disk
+cut_entries                    saves the entries that a repair cuts from the log
 open_databases, rescue         notices that the disk's files were deleted, and saves them
 output                         standard output and standard error, which never block
 ports, waiting                 opens ports; those of a peer that has no disk to serve from

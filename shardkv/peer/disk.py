@@ -4,6 +4,7 @@
     state/            the applied state, which can be rebuilt
     past/             the recent past, only for `shardkv inspect` (`shardkv.peer.past`)
     rescued-TIME/     a copy of log/ and state/, made because they were deleted while the peer ran (`shardkv.peer.rescue`)
+    cut-entries.N     readable entries that a repair has cut from the log (`shardkv.peer.cut_entries`)
     state.damaged/    the last damaged state/, kept for people who want to examine it
 
 **The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted
@@ -29,6 +30,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
+from shardkv.peer.cut_entries import save_cut_entries
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.places import FORKED_FILE
 from shardkv.raftlog.integrity import fork_error
@@ -119,6 +121,10 @@ def open_disk(
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
             why = "Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it"
             raise HardStateLost(". ".join(filter(None, (str(error), why, way_out)))) from error
+        except CorruptLog as error:
+            if not way_out:
+                raise
+            raise CorruptLog(f"{error}. Keep a copy of its directory. {way_out}") from error
         undo.pop_all()
     return PeerDisk(log, state, initial)
 
@@ -185,7 +191,8 @@ def _opened(
     with ExitStack() as undo:
         state = open_shrunk(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
         undo.callback(state.close)
-        initial = recover(log, state, time_ms, renewed, config_after, alone)
+        save_cut = partial(save_cut_entries, path.parent, stamp.gid, stamp.peer)
+        initial = recover(log, state, time_ms, renewed, config_after, alone, save_cut)
         undo.pop_all()
     return state, initial
 

@@ -31,6 +31,7 @@ OWN_NAMES = (
     "exports",
     "past",
     "repair",
+    "cut-entries",
 )
 """What a peer has in its directory, without the suffixes that some of these get. The log comes first."""
 

@@ -1,0 +1,181 @@
+"""The files `cut-entries.N` in a peer's directory: readable log entries that a repair has cut off behind a damaged one.
+
+The peer may have been the only one with these entries, and its damaged log cannot tell. So it saves them before it cuts.
+They are for people: no peer applies them, because they follow a gap and may never have been committed.
+
+**The rule**: a file gets its name only when it is complete and synced, and is never changed or deleted afterwards.
+
+docs/reference/disk-format.md has the format, and docs/internals/log-repair.md the argument for safety.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from shardkv.raftlog.codec import CodecError, dumps, loads_stored, pack_entry, unpack_entry
+from shardkv.raftlog.types import Entry
+from shardkv.shell import command
+from shardkv.store.directory import inheriting_owner, sync_directory, sync_file
+from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, StoreError
+from shardkv.store.records import open_record, seal, u64
+from shardkv.store.stamp import TooNew
+
+STEM = "cut-entries"
+MAGIC = b"SKVCUT\r\n"
+VERSION = 1
+
+_NAME = re.compile(rf"{STEM}\.[0-9]+")
+_LENGTH_BYTES = 4
+
+
+@dataclass(frozen=True)
+class CutEntries:
+    """What can be read of one file."""
+
+    gid: int
+    peer: int
+    entries: Sequence[Entry]
+    """By ascending index. Those that were damaged in the log are missing."""
+    unreadable: int
+    """How many more entries the file had when it was written."""
+
+
+def cut_files(directory: Path) -> list[Path]:
+    """List a peer's saves, the oldest first. Return none if the directory cannot be listed."""
+    try:
+        return _listed(directory)
+    except OSError:
+        return []
+
+
+def _listed(directory: Path) -> list[Path]:
+    return sorted((path for path in directory.iterdir() if _NAME.fullmatch(path.name)), key=_number)
+
+
+def _number(file: Path) -> int:
+    return int(file.suffix[1:])
+
+
+def unused_text(file: Path) -> str:
+    """Say that a tool's answer leaves the entries of this file out."""
+    return (
+        f"{file} has log entries that a repair cut off, which may include acknowledged writes. They are not used here: "
+        f"`{command('shardkv inspect log', file)}` shows them"
+    )
+
+
+# --- saving ----------------------------------------------------------------------------------------------------------
+
+
+def save_cut_entries(directory: Path, gid: int, peer: int, entries: Sequence[Entry]) -> str:
+    """Save the entries durably, and return the file's name. The caller holds the lock of log/.
+
+    Raises `StoreError` with the way out. The caller must not cut the log then.
+    """
+    data = _encoded(gid, peer, entries)
+    try:
+        earlier = _listed(directory)
+        if earlier and _holds(earlier[-1], data):
+            # A crash came between the save and the cut. A loop of such crashes must not fill the disk.
+            file = earlier[-1]
+            sync_file(file)
+        else:
+            file = directory / f"{STEM}.{max(map(_number, earlier), default=0) + 1}"
+            _write_new(file, data)
+        sync_directory(directory)
+    except OSError as error:
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        remedy = f"Free {(len(data) >> 20) + 1} MiB on that disk" if is_full else "Remove the cause"
+        raise StoreError(
+            f"log/ is damaged, and the readable entries behind the damage cannot be saved in {directory}: "
+            f"{error.strerror}. The log was not cut. {remedy}, and start the peer again"
+        ) from error
+    return file.name
+
+
+def _encoded(gid: int, peer: int, entries: Sequence[Entry]) -> bytes:
+    """Give each entry a checksum of its own: the file lies on a disk that has just damaged a record."""
+    values = [[VERSION, gid, peer, len(entries)], *map(pack_entry, entries)]
+    parts = [MAGIC]
+    for number, value in enumerate(values):
+        record = seal(STEM, u64(number), dumps(value))
+        parts += [len(record).to_bytes(_LENGTH_BYTES, "big"), record]
+    return b"".join(parts)
+
+
+def _holds(file: Path, data: bytes) -> bool:
+    try:
+        return file.lstat().st_size == len(data) and file.read_bytes() == data
+    except OSError:
+        return False  # an earlier save that cannot be read must not stop this one
+
+
+def _write_new(file: Path, data: bytes) -> None:
+    unfinished = file.with_suffix(".new")
+    unfinished.unlink(missing_ok=True)  # a crash has left it, so the log still has its entries
+    try:
+        with inheriting_owner(unfinished):
+            handle = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        with os.fdopen(handle, "wb") as output:
+            output.write(data)
+            output.flush()
+            os.fsync(handle)
+        unfinished.rename(file)
+    except OSError:
+        with suppress(OSError):
+            unfinished.unlink()  # give its space back
+        raise
+
+
+# --- reading ---------------------------------------------------------------------------------------------------------
+
+
+def is_cut_file(path: Path) -> bool:
+    """Tell whether this is a save, by its name or, if it was renamed, by its first bytes."""
+    with suppress(OSError):
+        if not path.is_file():
+            return False
+        if _NAME.fullmatch(path.name):
+            return True
+        with path.open("rb") as file:
+            return file.read(len(MAGIC)) == MAGIC
+    return False
+
+
+def read_cut_entries(file: Path) -> CutEntries:
+    """Read a save, and go on past damaged entries. Raises `StoreError` if not even its header can be read."""
+    try:
+        data = file.read_bytes()
+    except OSError as error:
+        raise CannotOpen(f"{file}: {error.strerror}") from error
+    values = _values(data)
+    match next(values, None):
+        case [int(version), *_] if version > VERSION:
+            raise TooNew(f"{file} has version {version}, and this program knows {VERSION}: use a newer program")
+        case [_, int(gid), int(peer), int(count)]:
+            entries = []
+            for value in values:
+                with suppress(CodecError):
+                    entries.append(unpack_entry(value))
+            return CutEntries(gid, peer, entries, max(count - len(entries), 0))
+    raise DamagedFile(f"{file} is damaged, or is no file of cut entries: its header cannot be read")
+
+
+def _values(data: bytes) -> Iterator[object]:
+    """Yield the decoded payload of each frame, or None for a damaged one."""
+    offset = len(MAGIC)
+    number = 0
+    while offset < len(data):
+        start = offset + _LENGTH_BYTES
+        offset = start + int.from_bytes(data[offset:start], "big")
+        try:
+            yield loads_stored(open_record(STEM, u64(number), data[start:offset]))
+        except (CorruptRecord, CodecError):
+            yield None
+        number += 1

@@ -1,0 +1,110 @@
+"""A repair saves the readable entries that it cuts from the log."""
+
+import errno
+import os
+
+import pytest
+
+from shardkv.peer import cut_entries
+from shardkv.peer.cut_entries import read_cut_entries, save_cut_entries
+from shardkv.raftlog.types import Mode
+from shardkv.store import failpoints
+from shardkv.store.engine import DamagedFile, StoreError
+from shardkv.store.stamp import TooNew
+from shardkv.tools.cluster.files.peer_directory import set_aside
+from tests.support.cut_log import BEHIND, PUTS, damage_entry, logged_behind, make_damaged, saves, start
+
+
+@pytest.fixture
+def peer(tmp_path):
+    return make_damaged(tmp_path / "server-1-0")
+
+
+def test_a_start_saves_what_it_cuts_and_says_where(peer):
+    initial = start(peer)
+    assert (initial.hard.mode, logged_behind(peer), saves(peer)) == (Mode.RECOVERING, [], {"cut-entries.1": BEHIND})
+    assert "6 to 9 were cut, and saved in cut-entries.1" in initial.repaired[-1]
+    assert (peer / "cut-entries.1").stat().st_mode & 0o077 == 0
+
+
+def test_entries_behind_a_second_damaged_one_are_saved_too(peer):
+    damage_entry(peer, 7)
+    start(peer)
+    assert [entry.index for entry in saves(peer)["cut-entries.1"]] == [6, 8, 9]
+
+
+def test_each_later_repair_that_cuts_a_readable_entry_has_its_own_file(peer):
+    start(peer)
+    (peer / "cut-entries.1").rename(peer / "cut-entries.9")
+    for index in (4, 2):  # nothing lies behind the first
+        damage_entry(peer, index)
+        start(peer)
+    assert list(saves(peer).items()) == [("cut-entries.9", BEHIND), ("cut-entries.10", PUTS[1:2])]
+
+
+def test_crashes_between_the_save_and_the_cut_leave_one_file(peer, monkeypatch):
+    def crash(point, by):
+        if point.name == "start.repair.commit":
+            raise SystemExit
+
+    with monkeypatch.context() as patch:
+        patch.setattr(failpoints, "OBSERVERS", [crash])
+        for _ in range(2):
+            with pytest.raises(SystemExit):
+                start(peer)
+            assert (logged_behind(peer), saves(peer)) == (BEHIND, {"cut-entries.1": BEHIND})
+    start(peer)
+    assert (logged_behind(peer), saves(peer)) == ([], {"cut-entries.1": BEHIND})
+
+
+def test_a_damaged_save_of_the_same_entries_is_neither_trusted_nor_overwritten(peer):
+    file = peer / save_cut_entries(peer, 1, 0, BEHIND)
+    file.write_bytes(file.read_bytes().replace(b"order-6", b"order-0"))
+    start(peer)
+    assert saves(peer) == {"cut-entries.1": BEHIND[1:], "cut-entries.2": BEHIND}
+
+
+@pytest.mark.parametrize(("code", "advice"), [(errno.ENOSPC, "Free 1 MiB"), (errno.EIO, "Remove the cause")])
+def test_a_start_that_cannot_save_cuts_nothing_and_its_advice_works(peer, monkeypatch, code, advice):
+    def fsync(handle, real=os.fsync):
+        if (peer / "cut-entries.new").exists():
+            raise OSError(code, os.strerror(code))
+        real(handle)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", fsync)
+        with pytest.raises(StoreError, match=f"not cut. {advice}"):
+            start(peer)
+    assert (logged_behind(peer), sorted(path.name for path in peer.iterdir())) == (BEHIND, ["log", "state"])
+    start(peer)
+    assert saves(peer) == {"cut-entries.1": BEHIND}
+
+
+def test_a_save_stays_with_the_disk_that_is_replaced(peer):
+    start(peer)
+    set_aside(peer)
+    assert saves(peer.with_suffix(".replaced")) == {"cut-entries.1": BEHIND}
+
+
+def test_no_flipped_bit_or_missing_end_gives_a_wrong_entry_or_hides_a_lost_one(tmp_path):
+    file = tmp_path / save_cut_entries(tmp_path, 1, 0, BEHIND[:2])
+    whole = file.read_bytes()
+    counts = set()
+    for at in range(len(cut_entries.MAGIC), len(whole)):
+        for data in (whole[:at], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]):
+            file.write_bytes(data)
+            try:
+                saved = read_cut_entries(file)
+            except DamagedFile:
+                continue
+            assert set(saved.entries) <= set(BEHIND) and len(saved.entries) + saved.unreadable == 2
+            counts.add(saved.unreadable)
+    assert counts >= {1, 2}
+
+
+def test_a_file_of_a_newer_version_is_refused(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(cut_entries, "VERSION", 2)
+        name = save_cut_entries(tmp_path, 1, 0, BEHIND)
+    with pytest.raises(TooNew, match="has version 2"):
+        read_cut_entries(tmp_path / name)
