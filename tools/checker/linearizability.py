@@ -62,8 +62,9 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     `model` says what the object does; without one these are keys with values and versions, as in shardkv. An empty history
     passes, so also assert that your clients got answers.
 
-    Raises `ValueError` instead of passing if a recorded result would be ignored. Without a `model`, an operation with another
-    name than "get" or "delete" counts as a put, so it must have a value to write."""
+    Raises `ValueError` instead of passing if it would ignore the result of a read, or of an operation that the model does not
+    know. Other extra details are accepted unchecked. Without a `model`, an operation with another name than "get" or "delete"
+    counts as a put, so it must have a value to write."""
     ops, model = list(history), model or VersionedModel()
     ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
     for op in ops if type(model) is VersionedModel else ():
@@ -80,31 +81,62 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
 
 
 def _why_ignored(op: Op, model: Model) -> str:
-    """Return why `model` would ignore a part of what was recorded about the operation, or "" if it checks everything. Only
-    the built-in models are judged, because a user's model may read any field."""
+    """Return why `model` would ignore the result of a read or of an unknown operation, or "". A known write may have any
+    extra detail, such as the value that it has replaced."""
     if op.result == "failed":
         return ""
-    is_answered = op.result != "maybe"
     if type(model) is VersionedModel:
-        if op.op not in OPS and op.value is None:
-            return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
-        if op.op not in OPS and op.op.lower() in ("get", "read"):
-            return f"{op.op!r} counts as a put, so what it has read would not be checked: call it get"
-        if op.op == "get" and op.result == "no key" and (op.value or op.now):
-            return "a get that found no key has no value and no version"
-        if op.op == "get" and op.result == "ok" and op.version and op.version != op.now:
-            return "the version of a get would be ignored: give it to `end`, not to `begin`"
-        repeats = op.op in OPS and op.answer in (op.value, op.now, (op.value, op.now))
-        answer = op.answer.lower() if isinstance(op.answer, str | bytes) else op.answer
-        if is_answered and not (repeats or answer is True or answer in (NOT_TOLD, None, "ok", b"ok")):
-            return f"the answer of {op.op!r} would be ignored: keys have only `value` and `version`; use another model"
-    elif is_answered and type(model).__module__.startswith(f"{__package__}."):
-        is_read = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))
-        if is_read and op.value is not None and op.answer is NOT_TOLD:
+        if op.op == "get":
+            return _why_get_ignored(op)
+        return "" if op.op in OPS else _why_no_put(op)
+    # A user's model may list no operations. If it names its reads, all others are writes.
+    is_known = op.op in model.ops if model.ops else bool(model.reads)
+    is_read = op.op in (*model.reads, *model._without_value)
+    if op.result == "maybe" or (is_known and not is_read):
+        return ""
+    is_built_in = type(model).__module__.startswith(f"{__package__}.")  # a user's model may read any field
+    if is_built_in and op.answer is NOT_TOLD:
+        takes_no_value = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))
+        if takes_no_value and op.value is not None:
             return f"the value of {op.op!r} would be ignored: record what it returned as `answer`"
         if op.now is not None:
             return "this model has no versions: record what an operation returned as `answer`"
-    if is_answered and isinstance(op, OpWithDroppedValue):
+    return _why_dropped(op)
+
+
+def _why_get_ignored(op: Op) -> str:
+    """Return why the model of keys and values would ignore what a get has read, or ""."""
+    if op.result == "no key" and op.value:
+        return "a get that found no key has no value"
+    if op.result == "ok" and op.version and op.now is None:
+        return "the version of a get would be ignored: give it to `end`, not to `begin`"
+    lacks_value = op.result == "ok" and op.value is None
+    answer_may_be_value = lacks_value or isinstance(op.answer, bytes)
+    repeats = op.answer in (op.value, op.now, (op.value, op.now))
+    if answer_may_be_value and _has_telling_answer(op) and not repeats:
+        return "the answer of 'get' would be ignored: record what it has read as `value`"
+    return ""
+
+
+def _why_no_put(op: Op) -> str:
+    """Return why an operation with an unknown name cannot count as a put, or ""."""
+    if op.value is None:
+        return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
+    if op.op.lower() in ("get", "read"):
+        return f"{op.op!r} counts as a put, so what it has read would not be checked: call it get"
+    if _has_telling_answer(op):
+        return f"the answer of {op.op!r} would be ignored: keys have only `value` and `version`; use another model"
+    return _why_dropped(op)
+
+
+def _has_telling_answer(op: Op) -> bool:
+    """Return whether the answer says more than that the operation has succeeded."""
+    answer = op.answer.lower() if isinstance(op.answer, str | bytes) else op.answer
+    return op.result != "maybe" and answer is not True and answer not in (NOT_TOLD, None, "ok", b"ok")
+
+
+def _why_dropped(op: Op) -> str:
+    if op.result != "maybe" and isinstance(op, OpWithDroppedValue):
         return f"`value` is the result of a get, and would be ignored for {op.op!r}: record its result as `answer`"
     return ""
 

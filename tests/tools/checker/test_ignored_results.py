@@ -22,7 +22,11 @@ class Anything(Model):
     ("model", "steps", "why"),
     [
         (None, [("add", 1, {"answer": 1}), ("add", 1, {"answer": 1})], "the answer of 'add' would be ignored"),
-        (None, [("put", b"new", {"answer": b"old"})], "the answer of 'put' would be ignored"),
+        (
+            None,
+            [("put", b"a", {}), ("get", None, {"value": b"a", "answer": b"b"})],
+            "the answer of 'get' would be ignored",
+        ),
         (None, [("set", b"new", {"answer": False})], "the answer of 'set' would be ignored"),
         (None, [("Put", b"new", {}), ("Get", None, {"value": b"old"})], "'Get' counts as a put, but has no value"),
         (None, [("remove", None, {"result": "maybe"})], "'remove' counts as a put, but has no value"),
@@ -34,7 +38,7 @@ class Anything(Model):
         (RegisterModel(), [("write", 1, {}), ("read", 2, {})], "the value of 'read' would be ignored"),
         (CounterModel(), [("add", 1, {}), ("read", None, {"value": 0})], "would be ignored for 'read'"),
         (CounterModel(), [("add", 1, {}), ("get", None, {"value": 7})], "the value of 'get' would be ignored"),
-        (LockModel(), [("acquire", None, {"version": 3})], "this model has no versions"),
+        (CounterModel(), [("read", None, {"version": 3})], "this model has no versions"),
         (Anything(), [("look", None, {"value": b"seen"})], "would be ignored for 'look'"),
     ],
 )
@@ -50,13 +54,17 @@ def test_a_result_that_would_be_ignored_is_an_error(model, steps, why):
         (None, [("set", b"one", {"answer": True, "value": b"one"}), ("put", b"two", {"answer": "OK"})]),
         (None, [("put", b"one", {"version": 1, "answer": 1}), ("get", None, {"value": b"one", "answer": b"one"})]),
         (None, [("put", b"one", {"value": b""}), ("put", b"two", {"answer": "ok"}), ("delete", None, {"value": b""})]),
+        (None, [("put", b"one", {}), ("put", b"two", {"answer": b"one"}), ("delete", None, {"value": b"two"})]),
+        (None, [("put", b"one", {}), ("get", None, {"value": b"one", "answer": {"node": 2}})]),
+        (LockModel(), [("acquire", None, {"version": 3})]),
+        (RegisterModel(), [("write", 1, {"value": 0}), ("read", None, {"answer": 1, "version": 1})]),
         (None, [("ping", None, {"result": "failed"})]),
         (RegisterModel(), [("write", [1], {"value": [1]}), ("read", None, {"value": [1], "answer": [1]})]),
         (CounterModel(), [("inc", None, {"answer": 1})]),
         (Anything(), [("look", None, {"version": 3})]),
     ],
 )
-def test_a_history_that_loses_nothing_still_passes(model, steps):
+def test_a_history_with_extra_details_passes(model, steps):
     check_history(iter(recorded(*steps)), model)
 
 
