@@ -453,7 +453,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     why = f"after {limit_s:.0f} s{await self._short_of_space(rpc)}"
                     raise ClusterError(_not_usable(why, report)) from None
                 new = [name for name in report.started if not (self.folder / name / STORED_TOKENS).exists()]
-                await wait_for_tokens(rpc, manifest, manifest.names() if source is not None else new)
+                await self._wait_for_tokens(rpc, manifest, manifest.names() if source is not None else new)
+
+    async def _wait_for_tokens(self, rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
+        """Wait until these peers accept the cluster's tokens. A cluster without controllers overrides it."""
+        await wait_for_tokens(rpc, manifest, names)
 
     async def _start_shards(self, rpc: RpcClient, gids: Sequence[int], report: UpReport) -> list[int]:
         """See `StartGroups`. A group without a majority must not keep the controllers from starting, for a recovery."""

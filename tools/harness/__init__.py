@@ -24,6 +24,8 @@ What these use:
 
 The report of a test:
 
+    awaits           notices a missing `await`, and one outside of Trio
+    disk_verdict     finds the faults on the disks that the test has not ordered
     fault_log        records the faults of a test, and finds those that had no effect
     peer_ends        finds in a peer's log file why it exited, and whether a bug was the cause
     story            merges the test's faults and the peers' events into one timeline

@@ -12,6 +12,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.harness.awaits import need_trio
 
 
 class _OneController(ControllerCaller):
@@ -51,6 +52,7 @@ class ConnectsForEachCall(ControllerClient):
         return self._sent
 
     async def _call(self, *args: Any, **options: Any) -> Any:
+        need_trio("the client of the controllers")
         manifest = self._manifest()  # the controllers may have changed
         async with network(manifest.cluster, manifest.token) as rpc:
             client = ControllerClient(rpc, manifest.controllers)

@@ -29,6 +29,7 @@ from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import USABLE_S
 from shardkv.tools.cluster.procedures.replacement import REPLACE_S
 from shardkv.tools.common.cuts import between
+from shardkv.tools.harness.awaits import needs_trio
 from shardkv.tools.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, Trap, points
 from shardkv.tools.harness.fault_log import FaultLog
 from shardkv.tools.harness.progress import Progress, followed_leader
@@ -41,6 +42,7 @@ Side = str | Iterable[str]
 """One side of a network fault is given as the name of a peer, or as several names."""
 
 
+@needs_trio
 class Cluster(ABC):
     """A test uses a `Cluster` to inject faults into peers, links and disks, and to wait until the peers have recovered. The
     fixture `shardkv_both` starts one. It is also the base class of `ProcessCluster` and `SimCluster`.

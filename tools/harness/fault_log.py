@@ -3,18 +3,16 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
 import time
 import warnings
 import weakref
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import wraps
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
+from shardkv.tools.harness.awaits import ForgottenAwaits
 
 T = TypeVar("T")
 
@@ -54,7 +52,7 @@ class FaultLog:
         self.missed: list[str] = []
         """These are mistakes that could not be raised at the place where they were noticed. `at_end` reports them."""
         self._blocks: dict[object, str] = {}
-        self._calls: deque[tuple[Coroutine[Any, Any, Any], str]] = deque()
+        self.awaits = ForgottenAwaits(self.missed.append)
 
     def tell(self, mistakes: Iterable[str]) -> None:
         """Report mistakes in a test's use of its cluster, such as an injected fault that had no effect. Each mistake is
@@ -70,11 +68,8 @@ class FaultLog:
         """Return the test's mistakes that have not been reported yet, one sentence each. A mistake is a fault that had no
         effect, for example because the test forgot `await` or `async with`. Call this when the test has ended, because
         only then is it certain that a call will never be awaited or a block never entered."""
-        mistakes, self.missed = [*self.missed, *self._blocks.values()], []
-        for call, text in self._calls:
-            if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
-                call.close()
-                mistakes.append(text)
+        mistakes = [*self.missed, *self._blocks.values()]
+        self.missed.clear()
         self._blocks.clear()
         return mistakes + [text for check in self.checks for text in check()]
 
@@ -84,7 +79,8 @@ class FaultLog:
         """Wrap the context manager that `make()` builds, so that it counts as a mistake if the test never enters it with
         `async with`. `name` is the function that the test has called, for the message."""
         blocks, key = self._blocks, object()
-        blocks[key] = _forgotten(name, "async with", 3)
+        caller = sys._getframe(2)
+        blocks[key] = f"{name}() had no effect: it needs `async with` ({caller.f_code.co_filename}:{caller.f_lineno})"
 
         @asynccontextmanager
         async def block() -> AsyncIterator[T]:
@@ -101,28 +97,3 @@ class FaultLog:
         if not self.strict:  # it may have no fixture that sees the end of the test
             weakref.finalize(made, dropped)
         return made
-
-    def must_await(self, target: T) -> T:
-        """Wrap the public async methods of `target` in place, so that it counts as a mistake if the test calls one without
-        `await`. Python itself would only warn. Return `target`."""
-
-        def watched(method: Callable[..., Any]) -> Callable[..., Any]:
-            @wraps(method)
-            def call(*args: Any, **options: Any) -> Any:
-                coroutine = method(*args, **options)
-                while self._calls and inspect.getcoroutinestate(self._calls[0][0]) != inspect.CORO_CREATED:
-                    self._calls.popleft()
-                self._calls.append((coroutine, _forgotten(method.__name__, "await", 2)))
-                return coroutine
-
-            return call
-
-        for name, _ in inspect.getmembers(type(target), inspect.iscoroutinefunction):
-            if not name.startswith("_"):
-                setattr(target, name, watched(getattr(target, name)))
-        return target
-
-
-def _forgotten(name: str, keyword: str, depth: int) -> str:
-    caller = sys._getframe(depth)
-    return f"{name}() had no effect: it needs `{keyword}` ({caller.f_code.co_filename}:{caller.f_lineno})"

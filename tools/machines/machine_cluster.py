@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from random import SystemRandom
@@ -25,6 +25,7 @@ from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluste
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
+from shardkv.tools.harness.awaits import needs_trio
 from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.machines.client import CommandClient
@@ -67,6 +68,9 @@ class RunsMachine(LocalCluster):
     async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
         """There is no configuration."""
 
+    async def _wait_for_tokens(self, rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
+        """Do nothing: without controllers, there is no list of tokens."""
+
 
 async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
     """Wait until all peers have applied the same commands, and compare their state hashes. Returns what is wrong, or ""."""
@@ -83,6 +87,7 @@ async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: fl
     return f"{limit_s:.0f} s after the last command, not all peers have applied it: {applied}"
 
 
+@needs_trio
 class ProcessGroup(ProcessCluster):
     """A group of real processes that run your own state machine. It runs inside a `with` or `async with` block like a
     `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on."""
@@ -118,6 +123,9 @@ class ProcessGroup(ProcessCluster):
 
     async def _add_peer(self, gid: int) -> str:
         raise ClusterError("this group runs your own state machine, so no peer can be added")
+
+    async def _remove_peer(self, name: str) -> None:
+        raise ClusterError(f"{name} runs your own state machine, so it cannot be removed")
 
     def _need_no_deaths(self) -> None:
         if deaths := self._local.deaths():

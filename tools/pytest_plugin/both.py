@@ -19,6 +19,8 @@ from shardkv.tools.pytest_plugin.options import seeds_to_run
 REMARKS = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
 comes back from other processes, as with xdist."""
+SWEEP_REMARKS = "_shardkv_sweep_remarks"
+"""The attribute of a test that keeps the first faults on disks from the unreported runs of its sweep."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -39,9 +41,17 @@ def pytest_itemcollected(item: Any) -> None:
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
     """Put the remarks about a test's cluster into its report."""
     outcome = yield
-    factory = None if (state := state_if_any(item)) is None else state.factory
-    if call.when == "call" and outcome.excinfo is None and factory is not None and factory._faults.remarks:
-        setattr(outcome.get_result(), REMARKS, factory._faults.remarks)
+    state = state_if_any(item)
+    if call.when != "call" or outcome.excinfo is not None or state is None or state.factory is None:
+        return
+    report = outcome.get_result()
+    on_disks = [] if report.failed else state.factory._faults_on_disks  # the report of a failure has them already
+    if state.reported:
+        of_sweep = vars(item).pop(SWEEP_REMARKS, [])
+        if remarks := [*state.factory._faults.remarks, *(on_disks or of_sweep)]:
+            setattr(report, REMARKS, remarks)
+    elif on_disks and state.cluster_run is not None and (crash := state.cluster_run.crash) is not None:
+        vars(item).setdefault(SWEEP_REMARKS, [f"after the sweep's crash {crash}, {fault}" for fault in on_disks])
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
@@ -66,7 +76,7 @@ def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
     assert factory is not None
     factory._runs = True
     try:
-        with pytest.MonkeyPatch.context() as patch:
+        with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
             _order_fixtures(patch)
             patch.setattr(warnings, "showwarning", partial(_show_warning, factory._faults.missed, warnings.showwarning))
             (trio.run if factory._world is None else factory._world.run)(main)

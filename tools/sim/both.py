@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 import traceback
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.harness.cluster import Cluster
 from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, STOPPED, down_lines
+from shardkv.tools.harness.disk_verdict import disk_faults
 from shardkv.tools.harness.fault_log import FaultLog
 from shardkv.tools.harness.peer_ends import PeerEnd, process_ends
 from shardkv.tools.harness.process_cluster import ProcessCluster
@@ -44,11 +45,11 @@ class _WatchedClients(Cluster):
     async def _watched(self, connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
         __tracebackhide__ = True
         async with connection as kv:
-            yield self._faults.must_await(kv)
+            yield self._faults.awaits.watch(kv)
 
     def controller_client(self, *, peer: str | None = None) -> ControllerClient:
         """Return a client of the controllers, as `Cluster.controller_client` describes."""
-        return self._faults.must_await(super().controller_client(peer=peer))  # type: ignore[safe-super]
+        return self._faults.awaits.watch(super().controller_client(peer=peer))  # type: ignore[safe-super]
 
 
 class _RealHalf(_WatchedClients, ProcessCluster):
@@ -101,7 +102,7 @@ class ClusterFactory:
         if self._cluster is not None:
             raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
         async with self._real(layout) if self._world is None else self._simulated(self._world, layout) as cluster:
-            self._faults.must_await(cluster)
+            self._faults.awaits.watch(cluster)
             self._ready_ms = int(time.time() * 1000)
             try:
                 yield cluster
@@ -179,6 +180,16 @@ class ClusterFactory:
                     alive.host._powered = True
                 group.crash()
 
+    @cached_property
+    def _faults_on_disks(self) -> list[str]:
+        """Judge the disks, once. Ask only after the test's event loop has ended."""
+        return disk_faults(self._final_disks, self._faults.lines) if self._ready_ms else []
+
+    def _final_disks(self) -> AbstractContextManager[Path]:
+        if isinstance(self._cluster, SimCluster):  # a sweep would otherwise leave a copy for each of its runs
+            return self._cluster._copies.temporary(self._cluster._raft_groups())
+        return nullcontext(self._folder)
+
     def _close(self) -> list[str]:
         """End what is left of real processes. Returns the requests that have met a bug in them."""
         if not isinstance(self._cluster, ProcessCluster):
@@ -197,13 +208,18 @@ class ClusterFactory:
         calls = zip(self._faults.lines.times_ms, self._faults.lines, strict=True)
         own = [*((time_ms, "the test", line) for time_ms, line in calls), *self._faults.events]
         lines += story_lines(folder, own, self._ready_ms)
-        lines.append("the peers at the end:" if self._peers else "the cluster did not start")
-        for name, peer_state in self._peers.items():
-            lines.append(
-                f"  {name}: {stored_progress(peer_state, folder / name) if isinstance(peer_state, str) else peer_state}"
-            )
+        lines += [*self._peer_lines(self._cluster, folder), *self._faults_on_disks]
         logs = self._cluster._log_lines() if isinstance(self._cluster, ProcessCluster) else []
         return [*lines, f"their disks: {command('shardkv inspect', folder)}", *logs]
+
+    def _peer_lines(self, cluster: Cluster, folder: Path) -> Iterator[str]:
+        if not self._ready_ms:
+            yield "the cluster did not start"
+            return
+        yield "the peers at the end:"
+        # A timeout can break the event loop off before the block's end has asked the peers.
+        for name, state in (self._peers or dict.fromkeys(cluster.addresses(), "not asked")).items():
+            yield f"  {name}: {stored_progress(state, folder / name) if isinstance(state, str) else state}"
 
 
 def _died_of_a_bug(end: PeerEnd) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -95,6 +96,16 @@ class Copies:
                 head = f'# Copies of simulated disks: they can be read, not started.\ncluster = "{self._id.hex()}"\n'
                 (folder / MANIFEST_FILE).write_text(head + "".join(_listed(group) for group in groups if group._made))
         return folder
+
+    @contextmanager
+    def temporary(self, groups: Sequence[SimGroup]) -> Iterator[Path]:
+        """Copy the disks of a whole cluster for the duration of the block. Call it outside of the world's run."""
+        folder = self.write(groups, whole=True)
+        try:
+            yield folder
+        finally:
+            self._marks = {place: marks for place, marks in self._marks.items() if place.parent != folder}
+            shutil.rmtree(folder)
 
     def of(self, name: str, groups: Sequence[SimGroup], *, running: bool) -> Peer:
         """A new copy of a peer's disk. The other peers lie beside it, for they know what is committed. Raises `DiskError`."""

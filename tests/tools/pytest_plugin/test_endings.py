@@ -1,0 +1,100 @@
+"""What `shardkv_both` checks and reports when a test ends, and that these checks leave the test's objects alone."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from functools import wraps
+from unittest import mock
+
+import pytest
+
+from shardkv import Client
+from shardkv.tools.harness.awaits import ForgottenAwaits
+from shardkv.tools.harness.disk_verdict import disk_faults
+from tests.support.inner_pytest import failure_reports, suite
+
+ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
+HEAD = f"import pytest, signal, trio\nONE = {ONE}\n"
+
+
+@pytest.mark.slow
+async def test_methods_can_be_mocked_on_the_instance_and_on_the_class(shardkv_both):
+    async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
+        assert all(map(inspect.iscoroutinefunction, (kv.put, cluster.kill, cluster.controller_client().move)))
+        for target in kv, Client:
+            with mock.patch.object(target, "add", return_value=7):
+                assert await kv.add("count") == 7
+        assert await kv.add("count") == 1
+
+
+class Service:
+    async def plain(self):
+        return lambda: self
+
+    @wraps(plain)
+    async def decorated(*args):
+        pass
+
+
+@pytest.mark.parametrize("action", ["ignore", "error"])
+@pytest.mark.parametrize("method", ["plain", "decorated"])
+def test_dropped_and_kept_calls_are_reported_under_any_warning_filter(action, method):
+    reported = []
+    awaits = ForgottenAwaits(reported.append)
+    call = getattr(awaits.watch(Service()), method)
+    with warnings.catch_warnings(action=action), awaits.watching():
+        line, dropped, _kept = inspect.currentframe().f_lineno, call(), call()
+        del dropped
+        call().close()
+        with pytest.warns(RuntimeWarning, match="never awaited"):
+            Service().plain()
+    assert reported == 2 * [f"plain() had no effect: it needs `await` ({__file__}:{line})"]
+
+
+HARMED = """
+async def harm(cluster):
+    await cluster.kill("server-1-0")
+    cluster._wipe("server-1-0")  # behind the back of the fault log
+
+@pytest.mark.parametrize("passes", [True, False])
+async def test_unordered(shardkv_both, passes):
+    async with shardkv_both(**ONE) as cluster:
+        await harm(cluster)
+        assert passes
+
+async def test_ordered(shardkv_both):
+    async with shardkv_both(**ONE | {"groups": 2, "shards": 2}) as cluster:
+        await cluster.crash_group(1), await cluster.wipe("server-1-0")
+        await cluster.crash_group(2), await cluster.damage("server-2-0")
+        await cluster.disk_error("server-0-0")
+        with trio.move_on_after(5):
+            await cluster.snapshot(0)
+        await cluster.heal_disk("server-0-0")
+
+@pytest.mark.sim_cluster_sweep("server-1-0", points="save.*", most=1)
+async def test_swept(shardkv_both):
+    async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
+        await kv.put("key", b"")
+        await cluster.settle()
+        if len((await cluster.disk("server-1-0")).starts()) > 1:
+            await harm(cluster)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("half", [pytest.param("real", marks=pytest.mark.process), "sim"])
+def test_faults_on_the_disks_are_told_unless_the_test_has_ordered_them(tmp_path, half):
+    said = suite(tmp_path, HEAD + HARMED, "-k", f"[{half}", others=True)
+    fault = "the disks have a fault (missing): server-1-0"
+    assert "1 failed, 3 passed" in said and fault in failure_reports(said)[f"test_unordered[{half}-False]"], said
+    assert f"test_unordered[{half}-True]: {fault}" in said and "test_ordered" not in said, said
+    assert ("after the sweep's crash" in said) == (half == "sim"), said
+
+
+def test_disks_that_cannot_be_judged_are_a_remark():
+    def no_space():
+        warnings.warn("nearly full", stacklevel=1)
+        raise OSError("full")
+
+    assert disk_faults(no_space, []) == ["the disks could not be judged: OSError('full')"]

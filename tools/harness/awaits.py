@@ -1,0 +1,109 @@
+"""Notice two mistakes with the async calls of a test: a missing `await`, and an `await` outside of Trio."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import sys
+import warnings
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from types import CoroutineType
+from typing import Any, TypeVar
+
+import trio
+
+from shardkv.tools.cluster.errors import WrongCall
+
+T = TypeVar("T")
+
+DROP_HOOK = "_warn_unawaited_coroutine"
+"""CPython calls this function of `warnings` with each coroutine that is dropped unstarted. Unlike the warning itself,
+that call does not depend on the test's warning filters."""
+
+
+class ForgottenAwaits:
+    """A watch for calls of public async methods that are never awaited. It does not modify the objects that it watches, so
+    a test can mock or decorate their methods. `report` gets one sentence for each such call."""
+
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+        self._targets: dict[int, object] = {}
+
+    def watch(self, target: T) -> T:
+        """Include the methods of `target`, and return it."""
+        self._targets[id(target)] = target
+        return target
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Report the calls that are dropped during the block, and those that are still unstarted at its end."""
+        warn, depth = getattr(warnings, DROP_HOOK), sys.get_coroutine_origin_tracking_depth()
+
+        def on_drop(call: CoroutineType[Any, Any, Any]) -> None:
+            if self._is_forgotten(call):
+                self._report(_described(call))
+            else:
+                warn(call)
+
+        setattr(warnings, DROP_HOOK, on_drop)
+        sys.set_coroutine_origin_tracking_depth(max(depth, 1))
+        try:
+            yield
+        finally:
+            sys.set_coroutine_origin_tracking_depth(depth)
+            # A traceback, a global or a reference cycle can keep a call alive beyond its test.
+            alive = [found for found in gc.get_objects() if type(found) is CoroutineType]
+            setattr(warnings, DROP_HOOK, warn)
+            for call in filter(self._is_forgotten, alive):
+                self._report(_described(call))
+                call.close()
+            self._targets.clear()
+
+    def _is_forgotten(self, call: CoroutineType[Any, Any, Any]) -> bool:
+        if call.__name__.startswith("_") or inspect.getcoroutinestate(call) != inspect.CORO_CREATED:
+            return False
+        owner = next(iter(inspect.getcoroutinelocals(call).values()), None)
+        if type(owner) is tuple and owner:  # a decorator has `self` in its `*args`
+            owner = owner[0]
+        return id(owner) in self._targets and hasattr(type(owner), call.__name__)
+
+
+def _described(call: CoroutineType[Any, Any, Any]) -> str:
+    text = f"{call.__name__}() had no effect: it needs `await`"
+    if not call.cr_origin:  # origins are tracked only in the test's own thread
+        return text
+    file, line, _ = call.cr_origin[0]
+    return f"{text} ({file}:{line})"
+
+
+def needs_trio(cluster_class: type[T]) -> type[T]:
+    """Make the public async methods that a class defines explain why they fail under another event loop."""
+    for name, method in list(vars(cluster_class).items()):
+        if inspect.iscoroutinefunction(method) and not name.startswith("_"):
+            setattr(cluster_class, name, _explaining(method))
+    return cluster_class
+
+
+def _explaining(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+    @wraps(method)
+    async def call(*args: Any, **options: Any) -> T:
+        __tracebackhide__ = True
+        try:
+            return await method(*args, **options)
+        except (AttributeError, RuntimeError):  # what Trio raises outside of its loop
+            need_trio(f"{method.__name__}()")
+            raise
+
+    return call
+
+
+def need_trio(what: str) -> None:
+    """Raise `WrongCall` unless Trio runs the caller. `what` names the call."""
+    __tracebackhide__ = True
+    if not trio.lowlevel.in_trio_task():
+        raise WrongCall(
+            f"{what} needs Trio's event loop. Under asyncio, start a real cluster with a plain `with` in a fixture, "
+            "and call it like this: `await asyncio.to_thread(cluster.run, cluster.leader, 0)`"
+        ) from None

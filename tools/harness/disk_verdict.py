@@ -1,0 +1,40 @@
+"""Judge the disks that a test leaves behind, as `shardkv inspect` does."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from shardkv.tools.inspect.judge.findings import Finding
+from shardkv.tools.inspect.judge.verdict import judge
+
+EXPLAINED_BY = {
+    "damaged": ("damage",),
+    "missing": ("wipe",),
+    "died": ("damage", "disk_error"),
+    "no-state": ("damage", "wipe"),
+}
+"""For each kind of finding, the calls of a cluster that cause it on purpose."""
+
+
+def disk_faults(disks: Callable[[], AbstractContextManager[Path]], calls: Sequence[str]) -> list[str]:
+    """Describe each fault in the directory that `disks()` provides, except those that the test has ordered. `calls` are the
+    lines of its fault log. If the disks cannot be judged, say that instead: never raise or warn."""
+    try:
+        with warnings.catch_warnings(action="ignore"), disks() as folder:
+            findings = judge([folder]).findings
+    except Exception as error:  # noqa: BLE001  # tidy: the test's outcome must not depend on a check that it did not ask for
+        return [f"the disks could not be judged: {error!r}"]
+    return [
+        f"the disks have a fault ({finding.kind}): {Path(finding.place).name}: {finding.text}"
+        for finding in findings
+        if finding.severity == "fault" and not _was_ordered(finding, calls)
+    ]
+
+
+def _was_ordered(finding: Finding, calls: Sequence[str]) -> bool:
+    causes = EXPLAINED_BY.get(finding.kind, ())
+    harmed = {words[1] for words in map(str.split, calls) if words[0] in causes}
+    return bool(finding.suspects) and harmed.issuperset(finding.suspects)
