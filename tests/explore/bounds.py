@@ -9,6 +9,9 @@ import sys
 REPLACING = "-e 2 -c 1 -f 1 --only replace restart --safety-only"
 """In seven steps, these bounds let the old and the new disk of one member vote in the same term."""
 
+WRITING_WITH_A_LEARNER = "-e 1 -w 1 --learner new --safety-only"
+HANDING_OVER_TO_AN_OLD_DISK = "-e 1 -c 1 -o 1 -f 1 --only replace late --safety-only --depth 6"
+
 SMALL = (
     "-e 2 -w 1",
     "-e 1 -f 1",
@@ -21,6 +24,8 @@ SMALL = (
     "-e 1 -w 1 -s 1",
     "-w 1 -s 1 -f 1 --only restart damage slow",
     "-e 1 -r 1 -o 1",
+    WRITING_WITH_A_LEARNER,
+    HANDING_OVER_TO_AN_OLD_DISK,
 )
 
 LARGE = (

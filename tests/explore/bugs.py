@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.explore.bounds import REPLACING
+from tests.explore.bounds import HANDING_OVER_TO_AN_OLD_DISK, REPLACING, WRITING_WITH_A_LEARNER
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.planting import Edit, Mutant
 
@@ -41,6 +41,26 @@ OWN = (
         (Edit("shardkv.raftlog.incarnations", YIELDS, "elif request:"),),
     ),
     Mutant(
+        "superseded-disk-takes-over",
+        "a disk accepts a hand-over although its own log names its successor",
+        (
+            Edit(
+                "shardkv.raftlog.core",
+                "if state.may_lead and now >=",
+                "if (state.may_lead or state.superseded) and now >=",
+            ),
+        ),
+    ),
+    Mutant(
+        "learner-completes-a-majority",
+        "a leader counts its learner for the majority",
+        (
+            Edit(
+                "shardkv.raftlog.state", "        if peer in membership.voting:", "        if peer in membership.peers:"
+            ),
+        ),
+    ),
+    Mutant(
         "read-is-dropped",
         "a leader forgets a read",
         (Edit("shardkv.raftlog.leadership", "    leader.queued.append(token)", "    pass"),),
@@ -71,6 +91,8 @@ IN_CI = {
     "added-peer-refuses-to-heal": ("-e 1 -c 2 -f 1 --voters 1", "a peer that others could fill does not start"),
     "old-disk-replies-until-the-commit": (f"{REPLACING} --depth 7", TWO_LEADERS),
     "superseded-disk-campaigns": (f"{REPLACING} --depth 7", TWO_LEADERS),
+    "superseded-disk-takes-over": (HANDING_OVER_TO_AN_OLD_DISK, CORE_CHECK),
+    "learner-completes-a-majority": (WRITING_WITH_A_LEARNER, LACKS),
     "vote-for-a-shorter-log": ("-e 1 -w 1 --safety-only", LACKS),
     "no-consistency-check": ("-e 2 -w 1 --safety-only", "a committed entry is changed"),
     "read-early-before-the-noop": ("-e 1 -r 1 -f 1 --only restart", CORE_CHECK),
