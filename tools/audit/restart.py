@@ -115,10 +115,10 @@ class _Restart:
             )
 
     def _compare_with_new_disk(self, running: RaftFields, after: Stored) -> None:
-        if after.raft is None:
-            self._differences["log"] = "the peer runs, but its start has left damaged or missing entries on the disk"
-        else:
+        if after.raft is not None:
             self._note(after.raft.facts(), running.facts(), "after the start the disk has")
+        elif after.is_installing is not None:  # a start does not need the damaged record of a dropped installation
+            self._differences["log"] = "the peer runs, but its start has left damaged or missing entries on the disk"
         if after.is_installing:
             self._differences["installation"] = "the peer runs, but its start has left a snapshot half installed"
 

@@ -22,8 +22,8 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError
 from shardkv.peer.admin import STATUS_S
+from shardkv.places import peer_name, split_name
 from shardkv.store.engine import CorruptRecord
-from shardkv.store.records import open_record
 from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import USABLE_S
@@ -31,6 +31,7 @@ from shardkv.tools.cluster.procedures.replacement import REPLACE_S
 from shardkv.tools.common.cuts import between
 from shardkv.tools.harness.awaits import needs_trio
 from shardkv.tools.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, Trap, points
+from shardkv.tools.harness.damage import Chooser, last_entry, state_position, stored_configuration
 from shardkv.tools.harness.fault_log import FaultLog
 from shardkv.tools.harness.progress import Progress, followed_leader
 from shardkv.tools.harness.snapshots import SNAPSHOT_S
@@ -62,6 +63,8 @@ class Cluster(ABC):
         self._service = True
         """This is true if the peers of group 0 run the controllers' service, and false if they only store data."""
         self._has_ended = False
+        self._removed: set[str] = set()
+        """The peers that `remove_peer` has removed."""
         self._settling = 0
         """The number of `settle` calls that wait now. Meanwhile a workload begins no change of the configuration."""
         self._awaited: set[tuple[str, str]] = set()
@@ -242,8 +245,16 @@ class Cluster(ABC):
 
     async def start(self, name: str, limit_s: float = USABLE_S) -> None:
         """Start a peer that is down, with the data on its disk. The call returns when the peer runs, or when it has crashed
-        at a point that `crash_at` has set. Outside of `shardkv_both`, a process that does not start raises `ProcessError`."""
+        at a point that `crash_at` has set. Outside of `shardkv_both`, a process that does not start raises `ProcessError`.
+
+        A peer that `remove_peer` has removed starts from its old disk and settings, as a forgotten machine would. It does not
+        become a member again, and exits when it learns of its removal.
+        """
         __tracebackhide__ = True
+        if isinstance(name, str) and name in self._removed and not self._has_ended:
+            self._faults.lines.append(f"start {name}, which was removed")
+            await self._start_removed(name, limit_s)
+            return
         with self._fault("start", name):
             self._need_disk(name)
             if name in self._failing:
@@ -272,7 +283,8 @@ class Cluster(ABC):
         most `limit_s` seconds.
 
         The peer dies when it reaches the point for the `occurrence`-th time, counted from this call, or from the peer's
-        latest start if it is started inside the block. The peer may be down now: then `start` it in the block. Raises
+        latest start if it is started inside the block. The peer may be down now: then `start` it in the block. It may
+        also be the next peer of a group: then call `add_peer` in the block. Raises
         `ClusterError` if there is no such peer or point, or if the peer does not reach the point.
         """
         return self._faults.must_enter("crash_at", partial(self._crash_at, name, point, occurrence, limit_s))
@@ -280,7 +292,9 @@ class Cluster(ABC):
     @asynccontextmanager
     async def _crash_at(self, name: str, point: str, occurrence: int, limit_s: float) -> AsyncIterator[None]:
         __tracebackhide__ = True
-        self._need_peer(name)
+        is_new = name in map(self._next_peer, self._gids())
+        if not is_new:
+            self._need_peer(name)
         if point not in (known := points()):
             near = get_close_matches(str(point), known)
             hint = f"did you mean {' or '.join(near)}?" if near else "docs/testing/crash-points.md lists them"
@@ -288,7 +302,7 @@ class Cluster(ABC):
         if type(occurrence) is not int or not 1 <= occurrence <= OCCURRENCE_MAX:
             raise WrongCall(f"occurrence={occurrence!r}: it must be a whole number, 1..{OCCURRENCE_MAX}")
         _limit(limit_s)
-        if self._faults.strict and self._state(name) == "paused":
+        if self._faults.strict and not is_new and self._state(name) == "paused":
             raise ClusterError(f"{name} cannot take a crash point: it is paused")
         if (name, point) in self._awaited:
             raise WrongCall(f"another block of crash_at waits for {name} at {point}")
@@ -316,6 +330,8 @@ class Cluster(ABC):
         if not trap.has_struck():
             often = f" {occurrence} times" if occurrence > 1 else ""
             state = f"it is down: {why}" if (why := self._down().get(name)) else "it still runs"
+            if is_new and name not in (*self.addresses(), *self._removed):
+                state = "there is no such peer until `add_peer` adds it"
             raise ClusterError(f"{name} has not reached {point}{often} in the block or {limit_s:g} s after it; {state}")
 
     # --- cuts --------------------------------------------------------------------------------------------------------
@@ -469,21 +485,29 @@ class Cluster(ABC):
             self._wipe(name)
         await trio.lowlevel.checkpoint()
 
-    async def damage(self, name: str) -> None:
-        """Flip a bit in the last log entry of a peer that is down, so that its checksum fails as after a torn write."""
+    async def damage(self, name: str, *, part: Literal["log", "state"] = "log") -> None:
+        """Flip a bit in the last log entry of a peer that is down, so that its checksum fails as after a torn write.
+
+        With `part="state"`, flip one in its stored state instead: in a controller's configuration, or if the peer stores
+        none, in the record of its last applied entry.
+        """
         __tracebackhide__ = True
-
-        def flipped(key: bytes, record: bytes) -> bytes:
-            try:
-                open_record("entries", key, record)
-            except CorruptRecord:  # a second flip would repair it
-                raise ClusterError(f"the last entry of {name} is damaged already") from None
-            return record[:-1] + bytes([record[-1] ^ 1])
-
+        if part not in ("log", "state"):
+            raise WrongCall(f'part={part!r}: it must be "log" or "state"')
+        choose: Chooser = last_entry
+        what = "last entry"
+        if part == "state":
+            choose = stored_configuration if self._service and self._gid_of(name) == 0 else state_position
+            what = "state"
         with self._fault("damage", name, is_up=False):
             self._need_disk(name)
-            if not self._change_last_entry(name, flipped):
-                raise ClusterError(f"the log of {name} has no entry to damage: write something after the last snapshot")
+            try:
+                if not self._flip_bit(name, part, choose):
+                    raise ClusterError(
+                        f"the log of {name} has no entry to damage: write something after the last snapshot"
+                    )
+            except CorruptRecord:
+                raise ClusterError(f"the {what} of {name} is damaged already") from None
         await trio.lowlevel.checkpoint()
 
     async def replace(self, name: str, limit_s: float = REPLACE_S) -> None:
@@ -551,7 +575,8 @@ class Cluster(ABC):
 
     async def add_peer(self, gid: int, limit_s: float = USABLE_S) -> str:
         """Add a new peer to a group and start it, as `shardkv peer add` does. Wait until it has become a voter, and return
-        its name. The new peer never gets the number of an earlier peer."""
+        its name. The new peer gets the group's next number, never that of an earlier peer. If it crashes at a point that
+        `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`."""
         __tracebackhide__ = True
         self._need_group(gid)
         with self._fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
@@ -562,12 +587,18 @@ class Cluster(ABC):
         self._faults.lines[place] = f"add_peer {name}"
         return name
 
+    def _next_peer(self, gid: int) -> str:
+        """Return the name that the next new peer of a group will get."""
+        used = filter(None, map(split_name, (*self.addresses(gid), *self._removed)))
+        return peer_name(gid, 1 + max((peer for group, peer in used if group == gid), default=-1))
+
     async def remove_peer(self, name: str, limit_s: float = USABLE_S) -> None:
         """Remove a peer from its group, as `shardkv peer remove` does, whether the peer runs or not. The peer exits, and is
         no longer in `addresses`. The group refuses if it would have no working majority without the peer."""
         __tracebackhide__ = True
         with self._fault("remove_peer", name), self._changing_members(f"{name} was not removed", limit_s):
             await self._remove_peer(name)
+            self._removed.add(name)
 
     @contextmanager
     def _changing_members(self, failure: str, limit_s: float) -> Iterator[None]:
@@ -686,6 +717,9 @@ class Cluster(ABC):
     async def _start(self, name: str, limit_s: float) -> None: ...
 
     @abstractmethod
+    async def _start_removed(self, name: str, limit_s: float) -> None: ...
+
+    @abstractmethod
     async def _replace(self, name: str, limit_s: float) -> None: ...
 
     @abstractmethod
@@ -723,9 +757,8 @@ class Cluster(ABC):
     def _has_disk(self, name: str) -> bool: ...
 
     @abstractmethod
-    def _change_last_entry(self, name: str, change: Callable[[bytes, bytes], bytes]) -> bool:
-        """Overwrite the stored record of the peer's last log entry with `change(key, record)`, without computing a new
-        checksum. Return False if the log is empty."""
+    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+        """Flip the last bit of the chosen record in the peer's "log" or "state". Return False if none is chosen."""
 
     @abstractmethod
     def _all_disks(self) -> Path:
@@ -739,6 +772,11 @@ class Cluster(ABC):
 
     @abstractmethod
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None: ...
+
+
+def cannot_return(name: str) -> ClusterError:
+    """Return the error for the start of a removed peer that has no disk."""
+    return ClusterError(f"{name} was removed, and its disk is missing or empty: `add_peer` adds a new peer")
 
 
 def _no_write(name: str) -> str:

@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
+from dataclasses import replace
 from functools import cached_property
 from math import inf
 from pathlib import Path
@@ -20,16 +21,19 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError
 from shardkv.peer.members import find_members
+from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name
+from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.raftlog.storage import LOG_TABLES
+from shardkv.store.data_file import table_names
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import release_reserve
 from shardkv.tools.audit.processes import AuditFile
 from shardkv.tools.cluster.cut_file import DISK_ERROR, CutFile, Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.files.claim import REMOVED as REMOVED_SUFFIX
+from shardkv.tools.cluster.files.peer_file import write_peer_settings
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
@@ -38,8 +42,9 @@ from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
 from shardkv.tools.cluster.remote.peer_calls import POLL_S, network, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
 from shardkv.tools.harness.callers import ConnectsForEachCall
-from shardkv.tools.harness.cluster import Cluster, State
+from shardkv.tools.harness.cluster import Cluster, State, cannot_return
 from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, REMOVED, STOPPED, Trap, crashed_at, down_lines
+from shardkv.tools.harness.damage import Chooser
 from shardkv.tools.harness.progress import Progress
 from shardkv.tools.harness.snapshots import snapshot_processes
 from shardkv.tools.harness.stored_config import read_stored_config
@@ -74,6 +79,7 @@ class ProcessCluster(Cluster):
         self._allows_cuts = cuts
         self._cut_file: CutFile | None = None
         self._audit = AuditFile(self._local.folder)
+        self._removed_settings: dict[str, PeerSettings] = {}
         self._turn = trio.Lock()
         self._traps: list[ProcessTrap] = []
         self._ended_by_test: dict[tuple[str, int], str] = {}
@@ -170,11 +176,18 @@ class ProcessCluster(Cluster):
         if answer is None:
             raise ClusterError(f"no peer was added to group {gid}: none of its peers answers")
         members = answer.membership  # a learner is left from a call that has failed
-        await add_peer(self._local, name := peer_name(gid, min(dict(members.learners), default=members.next_id)))
+        name = peer_name(gid, min(dict(members.learners), default=members.next_id))
+        waiting = self._waiting_traps(name)
+        try:
+            await add_peer(self._local, name)
+        except ClusterError:
+            if not any(trap.has_struck() for trap in waiting):
+                raise
         return name
 
     async def _remove_peer(self, name: str) -> None:
         process = self._local.process(name)
+        self._removed_settings[name] = self._local.settings(name)
         await remove_peer(self._local, name)
         self._local.processes[name] = process  # its log still counts for the report
         self._ended_by_test.setdefault((name, process.log_start), REMOVED)
@@ -210,6 +223,21 @@ class ProcessCluster(Cluster):
             await process.wait_ended(END_S)  # it has said its last words, but may still be dying
         async with self._starting(name):
             await self._local.start(name, limit_s, fork=True)
+
+    async def _start_removed(self, name: str, limit_s: float) -> None:
+        process, file = self._local.process(name), settings_file(self.folder, name)
+        settings = replace(self._removed_settings[name], directory=self.folder / (name + REMOVED_SUFFIX))
+        if not has_data(settings.directory):
+            raise cannot_return(name)
+        async with self._starting(name):
+            write_peer_settings(self.folder, settings, self.folder)
+            try:
+                if not process.start(file, fork=True, wait=True):
+                    raise ClusterError(f"{name} runs already")
+                self._ended_by_test[name, process.log_start] = REMOVED
+                await process.wait_event("listening", limit_s)
+            finally:
+                file.unlink(missing_ok=True)  # commands would take it for an unfinished removal
 
     async def _replace(self, name: str, limit_s: float) -> None:
         async with self._starting(name):
@@ -263,13 +291,17 @@ class ProcessCluster(Cluster):
     def _wipe(self, name: str) -> None:
         shutil.rmtree(self.folder / name)
 
-    def _change_last_entry(self, name: str, change: Callable[[bytes, bytes], bytes]) -> bool:
-        with closing(LmdbEngine.open(self.folder / name / "log", LOG_TABLES, None)) as log, log.write() as txn:
-            raw: Any = txn
-            with raw._txn.cursor(raw._db("entries")) as cursor:
-                return bool(
-                    cursor.last() and cursor.put(key := bytes(cursor.key()), change(key, bytes(cursor.value())))
-                )
+    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+        path = self.folder / name / part
+        tables = sorted({"meta"}.union(*table_names(path)))
+        with closing(LmdbEngine.open(path, tables, None)) as engine, engine.write() as txn:
+            if (chosen := choose(txn)) is None:
+                return False
+            raw: Any = txn  # `put` would compute a new checksum
+            table, key = raw._db(chosen[0]), chosen[1]
+            record = bytes(raw._txn.get(key, db=table))
+            raw._txn.put(key, record[:-1] + bytes([record[-1] ^ 1]), db=table)
+        return True
 
     def _all_disks(self) -> Path:
         return self.folder
@@ -282,6 +314,8 @@ class ProcessCluster(Cluster):
         return await trio.to_thread.run_sync(open_peer, self.folder / name)
 
     def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
+        if name not in self.addresses():  # `add_peer` will start it
+            self._local.processes.setdefault(name, PeerProcess(name, self.folder, failpoints=self._failpoints))
         return trap_set(self._local, ProcessTrap(self._local.process(name), point, occurrence), self._traps)
 
     def _waiting_traps(self, name: str) -> list[ProcessTrap]:

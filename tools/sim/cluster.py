@@ -51,12 +51,12 @@ from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
 from shardkv.replies import code_in, reason_in
 from shardkv.tools.cluster.procedures.members import KNOWN_S
 from shardkv.tools.harness.callers import client_of_one
-from shardkv.tools.harness.crash_points import REMOVED
+from shardkv.tools.harness.crash_points import REMOVED, crashed_at
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.crashable import CrashableGroups
 from shardkv.tools.sim.directories import Copies
 from shardkv.tools.sim.disk import SimWriter
-from shardkv.tools.sim.group import ON_READY, SimGroup, SimPeer, methods_of, server_name
+from shardkv.tools.sim.group import ON_READY, SimGroup, SimPeer, _Living, methods_of, server_name
 from shardkv.tools.sim.joined import JoinedWorld, sim_world_of
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.tcp import TOKENS, TcpDriver, TcpNetwork
@@ -140,6 +140,7 @@ class SimCluster(CrashableGroups):
     ) -> None:
         super().__init__()
         self._world, self._faults, self._copies = world, world._faults, Copies(world)
+        self._left = {}
         self._lease_reads = lease_reads
         self._sessions_max = sessions_max
         self._store_sessions = store_sessions
@@ -363,6 +364,9 @@ class SimCluster(CrashableGroups):
             group._add(peer, await self._change_members(group, Method.PEER_ADD, peer, 1))
             self._members_changed(group)
         while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
+            name = server_name(gid, peer)
+            if any(self._down().get(name) == crashed_at(point) for _, point in self._awaited):
+                return name
             await trio.sleep(STATUS_S)
         if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves
             await self.controller_client().report(gid, self.addresses(gid))
@@ -377,6 +381,7 @@ class SimCluster(CrashableGroups):
         if peer in group.peers:
             await self._stop(name)
             self._world._down[name] = REMOVED
+        self._left.setdefault(name, (_as_known_now(group), peer))
         group.names.pop(peer, None)
         self._members_changed(group)
 
@@ -437,6 +442,14 @@ class SimCluster(CrashableGroups):
             grants = {role.name: Grant(role.name, TOKENS[role].verifier, role, 0) for role in (Role.READ, Role.WRITE)}
             await change_tokens(controller.records, lambda known: known.update(grants))
         return (await controller.current())[0]
+
+
+def _as_known_now(group: SimGroup) -> SimGroup:
+    """Return a copy that keeps the present members and runs none of them, from which a removed peer can start."""
+    known = copy(group)
+    known.names, known._incarnations, known.peers = dict(group.names), dict(group._incarnations), _Living(known)
+    known._disk_faults = {}
+    return known
 
 
 async def start_cluster(

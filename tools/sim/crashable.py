@@ -14,14 +14,17 @@ import trio
 
 from shardkv.config import ShardConfig
 from shardkv.peer.followers import short_followers
+from shardkv.places import split_name
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import StoreError
+from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import HAND_OVER_S
-from shardkv.tools.harness.cluster import Cluster, State
+from shardkv.tools.harness.cluster import Cluster, State, cannot_return
 from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, STOPPED, Trap
+from shardkv.tools.harness.damage import Chooser
 from shardkv.tools.harness.progress import Progress
 from shardkv.tools.harness.snapshots import snapshot_group
 from shardkv.tools.harness.stored_config import read_stored_config
@@ -40,6 +43,8 @@ class CrashableGroups(Cluster):
     _world: SimWorld
     _shards: int
     _copies: Copies
+    _left: dict[str, tuple[SimGroup, int]]
+    """For each removed peer, its group as it last knew it, and its number there."""
 
     @abstractmethod
     def _raft_groups(self) -> list[SimGroup]:
@@ -113,7 +118,7 @@ class CrashableGroups(Cluster):
 
     async def _start(self, name: str, limit_s: float) -> None:
         __tracebackhide__ = True
-        group, peer = self._find(name)
+        group, peer = self._left.get(name) or self._find(name)
         if peer in group.peers:
             raise ClusterError(f"{name} runs already")
         try:
@@ -125,6 +130,12 @@ class CrashableGroups(Cluster):
             self._world.net.crash(name)
             raise ClusterError(f"{name}: {error}") from None
         await trio.lowlevel.checkpoint()
+
+    async def _start_removed(self, name: str, limit_s: float) -> None:
+        __tracebackhide__ = True
+        if (name, "log") not in self._world._disks:
+            raise cannot_return(name)
+        await self._start(name, limit_s)
 
     async def _replace(self, name: str, limit_s: float) -> None:
         group, peer = self._find(name)
@@ -139,7 +150,8 @@ class CrashableGroups(Cluster):
         self._world.net.hosts[name].resume()
 
     def _cut(self, cuts: Cuts) -> None:
-        net, delays = self._world.net, {link: cuts.delay_s(*link) for link in permutations(self.addresses(), 2)}
+        net, links = self._world.net, permutations([*self.addresses(), *self._left], 2)
+        delays = {link: cuts.delay_s(*link) for link in links}
         net._blocked.mend(link for link in delays if self._cuts.delay_s(*link) == inf)
         net._blocked.cut(link for link, late_s in delays.items() if late_s == inf)
         net._late_s = {link: late_s for link, late_s in delays.items() if 0 < late_s < inf}
@@ -170,11 +182,13 @@ class CrashableGroups(Cluster):
         group, peer = self._find(name)
         group._lose_disks(peer)
 
-    def _change_last_entry(self, name: str, change: Callable[[bytes, bytes], bytes]) -> bool:
-        entries = self._world._disks[name, "log"].tables["entries"]
-        for key in entries.keys[-1:]:
-            entries.records[key] = change(key, entries.records[key])
-        return bool(entries.keys)
+    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+        disk = self._world._disks[name, part]
+        with MemoryEngine(disk).read() as txn:
+            chosen = choose(txn)
+        if chosen is not None:
+            disk.corrupt(*chosen)
+        return chosen is not None
 
     def _all_disks(self) -> Path:
         return self._copies.write(self._raft_groups(), whole=True)
@@ -214,7 +228,10 @@ class CrashableGroups(Cluster):
 
     @asynccontextmanager
     async def _trap(self, name: str, point: str, occurrence: int) -> AsyncIterator[Trap]:
-        group, peer = self._find(name)
+        if name not in self.addresses() and (numbers := split_name(name)):  # `add_peer` will start it
+            group, peer = self._group(numbers[0]), numbers[1]
+        else:
+            group, peer = self._find(name)
         if self._faults.strict and point.partition(".")[0] in ("shrink", "write"):
             raise WrongCall(f"simulated peers have no LMDB, so they never reach {point}: use shardkv_cluster")
         trap = SimTrap(group, peer, point, occurrence)

@@ -1,0 +1,36 @@
+"""Choose the record that `Cluster.damage` corrupts. A chooser returns its table and key, or None if there is none."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shardkv.ctrler.config_store import CURRENT
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.shards import scope_of
+from shardkv.machine.versioned import ROWS
+from shardkv.raftlog.storage import SlotReadTxn, read_applied, read_slot
+from shardkv.store.engine import ReadTxn
+
+Record = tuple[str, bytes]
+Chooser = Callable[[ReadTxn], Record | None]
+"""It reads its record, and so raises `CorruptRecord` if that is damaged already: a second flip would repair it."""
+
+
+def last_entry(log: ReadTxn) -> Record | None:
+    """Choose the last entry of log/."""
+    row = log.last("entries")
+    return None if row is None else ("entries", row[0])
+
+
+def state_position(state: ReadTxn) -> Record:
+    """Choose the record that says how much of the log state/ has applied. Every start reads it."""
+    read_applied(state)
+    return "meta", b"applied"
+
+
+def stored_configuration(state: ReadTxn) -> Record:
+    """Choose a controller's current configuration in state/, or `state_position` if none is stored yet."""
+    machine, slot = KvMachine(), read_slot(state)
+    tables = {table: f"{table}@{slot}" for table in machine.tables}
+    key = scope_of(0, machine.record(SlotReadTxn(state, tables), 0)) + CURRENT.encode()
+    return state_position(state) if state.get(tables[ROWS], key) is None else (tables[ROWS], key)
