@@ -76,7 +76,7 @@ COMPILED := store raftlog shardkv
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-changed test-processes test-virtual test-rest test-slow test-tools test-system \
 	pins new-python test-new-python test-unpinned \
-	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants explore chaos compare figures format clean
+	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants explore chaos compare slowdown figures format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -218,6 +218,9 @@ compare: setup ## Measure the Python clients and much data, beside etcd, SQLite 
 	@$(call want,aetcd,1.0)
 	@$(call want,diskcache,5.6)
 	$(PY) -m tests.measure.compare $(ARGS)
+
+slowdown: setup ## Compare the CPU time of inspect, a cluster test, a put and a get with the last release
+	$(PY) -m tests.measure.slowdown $(ARGS)
 
 figures: setup ## Measure all figures of the pages again, and write them there; ARGS="bulk size" chooses tables
 	@$(call want,aetcd,1.0)

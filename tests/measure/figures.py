@@ -118,6 +118,8 @@ TABLES = {
     ),
     "locks": Table(f"{MEASURE}locks"),
     "recovery": Table("shardkv bench recovery --parts fail-over --trials 12 --json", recovery),
+    "restart": Table(f"{MEASURE}restart"),
+    "questions": Table(f"{MEASURE}questions 200000"),
     "pause": Table(f"{MEASURE}pause"),
     "slow-links": Table(f"{MEASURE}slow_links"),
     "controllers": Table(

@@ -1,0 +1,36 @@
+"""The CPU time of a command with all its descendants: `python cpu_time.py COMMAND...` prints the seconds.
+
+`time` misses the processes that nobody waits for, such as the readers of `inspect`. This program adopts them.
+"""
+
+import ctypes
+import os
+import resource
+import subprocess
+import sys
+from contextlib import suppress
+
+PR_SET_CHILD_SUBREAPER = 36
+
+
+def cpu_seconds(command, cwd):
+    """Run a command that must succeed, and return the CPU time of all its processes once they have ended."""
+    line = [sys.executable, "-P", __file__, *map(str, command)]
+    return float(subprocess.run(line, cwd=cwd, stdout=subprocess.PIPE, check=True).stdout)
+
+
+def main(command):
+    if ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
+        sys.exit("cannot adopt orphaned processes")
+    done = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+    if done.returncode:
+        sys.exit(f"{' '.join(command)} has ended with code {done.returncode}\n{done.stderr}")
+    with suppress(ChildProcessError):
+        while True:
+            os.wait()
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    print(used.ru_utime + used.ru_stime)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,127 @@
+"""How soon a killed controller is back, beside a member of etcd: `python -m tests.measure.restart [ROUNDS]`.
+
+In a group of three, a follower is killed and misses a change. The time runs from the start of its new process until it
+has committed that change. The two systems take turns.
+"""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+import trio
+
+from shardkv.peer.members import members_at
+from shardkv.tools.bench.etcd import etcd_members
+from shardkv.tools.bench.generator import BenchError
+from shardkv.tools.cluster.files.settings import need_manifest
+from shardkv.tools.cluster.remote.peer_calls import controller_client, leader_among, network
+from tests.measure.figures import markdown
+from tests.measure.questions import command, running
+
+
+def start(line):
+    return subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+
+def kill(process):
+    process.kill()
+    process.wait()
+
+
+async def until(condition, *arguments):
+    with trio.fail_after(60):
+        while True:
+            with suppress(OSError, BenchError):
+                if answer := await condition(*arguments):
+                    return answer
+            await trio.sleep(0.01)
+
+
+class Controllers:
+    name = "a controller"
+
+    def __init__(self, manifest, processes):
+        self.manifest, self.processes = manifest, processes
+
+    def network(self):
+        return network(self.manifest.cluster, self.manifest.token)
+
+    async def leader(self):
+        async with self.network() as rpc:
+            return int((await until(leader_among, rpc, self.manifest.addresses(0), 0.5))[-1])
+
+    async def change(self, leader):
+        async with self.network() as rpc:
+            await controller_client(rpc, self.manifest.controllers).move(0, 1)
+
+    async def progress(self, peer):
+        address = self.manifest.controllers[peer]
+        socket.create_connection(tuple(address.split(":"))).close()  # cheaper than a failing call
+        async with self.network() as rpc:  # a new one has no backoff from earlier failures
+            return max((told.commit for told in (await members_at(rpc, 0, [address])).values()), default=0)
+
+
+class Etcd:
+    name = "a member of etcd"
+
+    def __init__(self, system):
+        self.system, self.processes = system, [member.process for member in system.members]
+
+    async def leader(self):
+        return self.system.members.index(await self.system.leader())
+
+    async def change(self, leader):
+        self.system.members[leader].post("/v3/kv/put", json.dumps({"key": "YQ=="}))
+
+    async def progress(self, peer):
+        reply = self.system.members[peer].post("/v3/kv/range", json.dumps({"key": "YQ==", "serializable": True}))
+        return int(reply["header"]["revision"])
+
+
+async def restart_a_follower(group, down_s, cleanup):
+    """Return the seconds until it has caught up, and its CPU seconds by then."""
+    leader = await group.leader()
+    peer = (leader + 1) % 3
+    kill(group.processes[peer])
+    await group.change(leader)
+    goal = await until(group.progress, leader)
+    await trio.sleep(down_s)
+
+    async def has_caught_up():
+        return await group.progress(peer) >= goal
+
+    began = time.monotonic()
+    process = group.processes[peer] = start(group.processes[peer].args)
+    cleanup.callback(kill, process)
+    await until(has_caught_up)
+    ticks = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return time.monotonic() - began, sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+def main(rounds=9):
+    with TemporaryDirectory() as name, ExitStack() as cleanup:
+        folder = Path(name, "cluster")
+        with running(sys.executable, folder, "--groups", 1, "--replicas", 1):
+            pass  # `up` forks its peers, but a supervisor starts each from nothing
+        peers = [start(command(sys.executable, "serve", file)) for file in sorted(folder.glob("server-*.toml"))]
+        for peer in peers:
+            cleanup.callback(kill, peer)
+        etcd = cleanup.enter_context(etcd_members(Path(name, "etcd")))
+        times = {Controllers(need_manifest(folder), peers): [], Etcd(etcd): []}
+        for turn in range(rounds):
+            for group, pairs in times.items():
+                # The downtime varies, so that the starts fall at different points between two heartbeats.
+                pairs.append(trio.run(restart_a_follower, group, 1 + turn / rounds / 2, cleanup))
+    rows = [(group.name, *(f"{median(one):.2f}" for one in zip(*pairs, strict=True))) for group, pairs in times.items()]
+    print(markdown(("restarted", "seconds until it has caught up", "its CPU seconds"), rows))
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
