@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -35,9 +36,21 @@ def test_the_configuration_is_changed_and_read_from_a_disk_without_async(tmp_pat
                 cluster.run(cluster.stored_config, "server-0-0")
 
 
+@pytest.mark.slow
+def test_a_call_under_asyncio_says_how_to_make_it(tmp_path: Path) -> None:
+    with ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        for call in cluster.leader(0), cluster.settle(), cluster.disks(), cluster.controller_client().query():
+            with pytest.raises(ClusterError, match=r"needs Trio's event loop.*asyncio.to_thread"):
+                asyncio.run(call)
+        assert asyncio.run(asyncio.to_thread(cluster.run, cluster.leader, 0)) == "server-0-0"
+
+
 @pytest.mark.system
-async def test_a_group_of_ones_own_machine_has_no_configuration(tmp_path: Path) -> None:
+async def test_a_group_of_ones_own_machine_has_no_configuration(tmp_path: Path, capsys) -> None:
     async with ProcessGroup(tmp_path, Bank, replicas=1) as group:
+        assert "tokens" not in capsys.readouterr().err
+        with pytest.raises(ClusterError, match="runs your own state machine, so it cannot be removed"):
+            await group.remove_peer("server-0-0")
         with pytest.raises(ClusterError, match="server-0-0"):
             await group.stored_config("server-0-0")
         with trio.fail_after(20), pytest.raises(Refused):

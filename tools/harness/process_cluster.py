@@ -41,6 +41,7 @@ from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
 from shardkv.tools.cluster.remote.peer_calls import POLL_S, network, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
+from shardkv.tools.harness.awaits import needs_trio
 from shardkv.tools.harness.callers import ConnectsForEachCall
 from shardkv.tools.harness.cluster import Cluster, State, cannot_return
 from shardkv.tools.harness.crash_points import KILLED, POWER_CUT, REMOVED, STOPPED, Trap, crashed_at, down_lines
@@ -48,6 +49,7 @@ from shardkv.tools.harness.damage import Chooser
 from shardkv.tools.harness.progress import Progress
 from shardkv.tools.harness.snapshots import snapshot_processes
 from shardkv.tools.harness.stored_config import read_stored_config
+from shardkv.tools.harness.watchdog import KILL_S, Watchdog, kill_peers, peers_in
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.legacy.names import layout_fields, with_old_members
@@ -58,9 +60,10 @@ T = TypeVar("T")
 
 @LocalCluster.register  # it was one in the first release
 @with_old_members
+@needs_trio
 class ProcessCluster(Cluster):
     """A `ProcessCluster` runs a cluster of real processes on this machine, for a test. It runs inside a `with` or `async
-    with` block, and all its processes end with the block.
+    with` block, and all its processes end with the block, or when the test's process is killed.
 
     It has the calls of `Cluster`, and `up(cluster.layout)` starts all peers that are down. Most calls are async: without
     `async`, use `cluster.run(cluster.kill, "server-1-0")`.
@@ -80,6 +83,9 @@ class ProcessCluster(Cluster):
         self._cut_file: CutFile | None = None
         self._audit = AuditFile(self._local.folder)
         self._removed_settings: dict[str, PeerSettings] = {}
+        self._watchdog: Watchdog | None = None
+        self._owns_folder = False
+        """Whether `up` has succeeded since the last `end`. A directory that it refuses may hold somebody else's peers."""
         self._turn = trio.Lock()
         self._traps: list[ProcessTrap] = []
         self._ended_by_test: dict[tuple[str, int], str] = {}
@@ -126,7 +132,11 @@ class ProcessCluster(Cluster):
         Pass `cluster.layout`, the description of the groups and peers that the cluster was created with, as `layout`.
         `limit_s` limits the wait, in seconds.
         """
-        return await self._local.up(layout, limit_s)
+        if self._watchdog is None:
+            self._watchdog = Watchdog(self.folder)
+        report = await self._local.up(layout, limit_s)
+        self._owns_folder = True
+        return report
 
     def _gids(self) -> list[int]:
         return [gid for gid, group in self._local.manifest.groups.items() if group.active]
@@ -350,7 +360,7 @@ class ProcessCluster(Cluster):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         __tracebackhide__ = True
-        await self._end_all()
+        self.end()
         if error is None:
             self._audit.results().check()
 
@@ -367,10 +377,6 @@ class ProcessCluster(Cluster):
         self.end()
         if error is None:
             self._audit.results().check()
-
-    def end(self) -> None:
-        """End all processes with `kill -9`. Does nothing if there are none."""
-        trio.run(self._end_all)
 
     async def _begin(self) -> None:
         clock = trio.lowlevel.current_clock()
@@ -393,25 +399,34 @@ class ProcessCluster(Cluster):
             await self.up(self.layout)
             self._audit.open()
         except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
-            await self._end_all()
+            self.end()
             raise
 
-    async def _end_all(self) -> None:
+    def end(self) -> None:
+        """End all processes with `kill -9`. Does nothing if there are none."""
+        # No event loop here: after a timeout has broken one off, Trio may be unable to run another.
         try:
             if self._down_at_end is None:
                 self._down_at_end = self._down()
         finally:
-            with trio.CancelScope(shield=True):
-                await self._local.kill_all()
+            left = self._kill_processes()
             self._audit.close()
             if self._cut_file is not None:
                 self._cut_file.close()
                 self._cut_file, self._cuts, self._disk_faults = None, Cuts(), {}
             for database in self.folder.glob(f"{PEER_PREFIX}*/*/"):
                 release_reserve(database)
-        left = [name for name, process in self._local.processes.items() if process.is_running()]
         if left:
-            raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
+            raise ProcessError(f"still there {KILL_S:.0f} s after kill -9: {', '.join(sorted(left))}")
+
+    def _kill_processes(self) -> set[str]:
+        """Kill the peers, including those that a command has added. Return the names of any that are left."""
+        in_folder = peers_in(self.folder) if self._owns_folder else []
+        left = kill_peers([*self._local.processes.values(), *in_folder])
+        if self._watchdog is not None:
+            self._watchdog.dismiss()
+        self._watchdog, self._owns_folder = None, False
+        return left
 
 
 def _progress_in(status: PeerStatus) -> Progress:

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import inspect
+import re
+import subprocess
+import sys
 import warnings
 from functools import wraps
 from unittest import mock
 
 import pytest
+import trio
 
 from shardkv import Client
 from shardkv.tools.harness.awaits import ForgottenAwaits
 from shardkv.tools.harness.disk_verdict import disk_faults
+from shardkv.tools.harness.watchdog import kill_peers, peers_in
 from tests.support.inner_pytest import failure_reports, suite
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
@@ -98,3 +103,53 @@ def test_disks_that_cannot_be_judged_are_a_remark():
         raise OSError("full")
 
     assert disk_faults(no_space, []) == ["the disks could not be judged: OSError('full')"]
+
+
+TIMEOUT = """
+async def test_it(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        signal.signal(signal.SIGALRM, lambda *_: pytest.fail("Timeout"))  # as pytest-timeout does
+        cluster.pause("server-1-0")
+        signal.setitimer(signal.ITIMER_REAL, 0.2)
+        await trio.sleep(60)
+"""
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Name the cluster's directory under `--basetemp=temp`, and end what a failing test leaves there."""
+    yield (folder := tmp_path / "temp/real-cluster-0")
+    kill_peers(peers_in(folder))
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_timeout_ends_the_peers_and_its_report_shows_them(tmp_path, folder):
+    # Other styles parse source code, which fails on CPython 3.11 if the broken loop's tasks are collected meanwhile.
+    said = suite(tmp_path, HEAD + TIMEOUT, "-k", "[real", "-Wdefault", "--tb=native", "--basetemp=temp", others=True)
+    assert "did not start" not in said and re.search(r"server-1-0: .*, term \d", said), said
+    assert [peer.is_running() for peer in peers_in(folder)] == [False, False]
+
+
+KILLED = """
+async def test_it(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        cluster.pause("server-1-0")
+        signal.raise_signal(signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_running_and_paused_peers_end_when_pytest_is_killed(tmp_path, folder):
+    said = suite(tmp_path, HEAD + KILLED, "-k", "[real", "--basetemp=temp", others=True)
+    assert "passed" not in said and "failed" not in said, said
+    assert [trio.run(peer.wait_ended, 30) for peer in peers_in(folder)] == [True, True]
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_script_can_leave_its_cluster_running(folder):
+    script = f"import sys, pathlib, shardkv.testing as t; c = t.ProcessCluster(pathlib.Path(sys.argv[1]), **{ONE})"
+    subprocess.run([sys.executable, "-c", f"{script}; c.run(c.up, c.layout)", folder], check=True)
+    assert [trio.run(peer.wait_ended, 0.5) for peer in peers_in(folder)] == [False, False]
