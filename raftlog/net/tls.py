@@ -203,6 +203,7 @@ class Certificate:
     def __init__(self, cert: Path, key: Path | None = None, ca: Path | None = None) -> None:
         paths = [path for path in (cert, key, ca) if path is not None]
         self._served = _Reloading(paths, partial(_read_served, cert, key, ca))
+        self._ca = ca
 
     def serve(self, raw: trio.SocketStream) -> TlsStream:
         """Encrypt a connection that somebody made to this server."""
@@ -217,9 +218,14 @@ class Certificate:
     def rejection(self) -> str:
         """Why callers with the authority no longer accept the certificate; "" if they do."""
         served = self._served.current()
+        caller = served.caller
+        if self.problem:  # the old certificate stays, but callers take a new authority at once
+            with suppress(ValueError):
+                caller = caller_context(self._ca)
         try:
-            if served.expires_s <= time.time():  # it may be an old authority that nobody needs
-                _shown_certificate(served.caller, served.context)
+            # Only a handshake can tell: what has expired may be an old authority that nobody needs.
+            if self.problem or served.expires_s <= time.time():
+                _shown_certificate(caller, served.context)
         except ssl.SSLError as error:
             return f"its certificate is not accepted: {_reason(error)}"
         return ""

@@ -371,6 +371,18 @@ def test_a_port_whose_certificate_expires_while_it_runs_says_that_it_refuses_cli
     assert "expired" in port.status()["refusing"]
 
 
+def test_a_certificate_is_rejected_while_its_authority_is_replaced_before_it(tmp_path: Path) -> None:
+    (tmp_path / "new").mkdir()
+    (cert, key, ca), (new_cert, new_key, new_ca) = authority(tmp_path), authority(tmp_path / "new")
+    own = Certificate(cert, key, ca)
+    new_key.replace(key)
+    assert not own.rejection() and own.problem  # the old certificate still serves
+    new_ca.replace(ca)
+    assert "not signed by the authority" in own.rejection()
+    new_cert.replace(cert)
+    assert not own.rejection()
+
+
 def test_an_authority_may_come_through_a_pipe(tmp_path: Path) -> None:
     source, target = os.pipe()
     with os.fdopen(source):
