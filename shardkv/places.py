@@ -39,6 +39,8 @@ EPOCH_FILE, RETIRED_FILE, FORKED_FILE = "epoch", "retired", "forked"
 """In the directory of a peer: see `shardkv.peer.standing`."""
 RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX = "rescued-", "unfinished-rescue-"
 """In the directory of a peer: how the name of a copy of its deleted files begins (`shardkv.peer.rescue`)."""
+RESCUE_MARKER_FILE = "put-back"
+"""Beside such a copy: see `shardkv.peer.rescue_marker`."""
 LOGS_FOLDER = "logs"
 RUN_FOLDER = "run"
 
@@ -86,22 +88,16 @@ def example_peer(directories: Sequence[Path]) -> Path:
     return max(directories, key=lambda path: min((split_name(path.name) or (-1,))[0], 1))
 
 
-def rescued_copy(directory: Path) -> Path | None:
-    """The newest complete copy that this peer has made of its deleted files, unless that copy was put back or taken away.
-
-    The peer does not start while it has such a copy, because the other files in its directory may be older."""
+def rescued_copies(directory: Path) -> list[Path]:
+    """List the copies of its deleted files that still lie in a peer's directory, sorted by name."""
     with suppress(OSError):
-        if files := sorted(directory.glob(f"{RESCUED_PREFIX}*/*/data.mdb")):
-            return files[-1].parent.parent
-    return None
+        return sorted({file.parent.parent for file in directory.glob(f"{RESCUED_PREFIX}*/*/data.mdb")})
+    return []
 
 
-def put_back_text(copy: Path) -> str:
-    """The advice for a peer that has saved its deleted files in the folder `copy`."""
-    return (
-        f"The peer has saved its data in {copy}. Unless the peer has run or was replaced since, move the folders from there "
-        f"into {copy.parent}, in place of any with the same names, and start the peer"
-    )
+def rescued_copy(directory: Path) -> Path | None:
+    """Return the last of the `rescued_copies`, for a message. `shardkv.peer.put_back` decides what it is worth."""
+    return max(rescued_copies(directory), default=None)
 
 
 def lost_disk_advice(name: str, folder: Path | None) -> str:

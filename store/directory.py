@@ -254,6 +254,14 @@ def has_owner(path: Path, *, strict: bool = False) -> bool:
         os.close(owner)
 
 
+def has_writer(path: Path) -> bool:
+    """As `has_owner`, but on Linux also if the owner's lock files were deleted."""
+    with suppress(OSError), (path / DATA_FILE).open("rb") as data:
+        if locked_by_others(data.fileno(), _CLAIMS, _CLAIMS):
+            return True
+    return has_owner(path)
+
+
 Mark = tuple[object, object]
 
 
@@ -293,6 +301,22 @@ def locked_directory(path: Path) -> Iterator[None]:
         yield
     finally:
         os.close(handle)
+
+
+@contextmanager
+def hold_directory(path: Path) -> Iterator[bool]:
+    """Try to be the only holder of a directory during this block, and yield whether that has succeeded. Raises `OSError`.
+
+    The lock is on the directory itself, so it outlives any file in it. It does not block `locked_directory`. Where there are
+    no locks that belong to a descriptor, it always succeeds."""
+    with ExitStack() as until:
+        handle = owned(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        until.callback(end_ownership, handle)
+        with locked_directory(path):  # a directory takes only shared locks of ranges, so look and lock in one step
+            is_free = not locked_by_others(handle, 0, 1)
+            if is_free and sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
+                lock_range(handle, fcntl.F_RDLCK, 0, 1)
+        yield is_free
 
 
 @contextmanager

@@ -12,17 +12,19 @@ import errno
 import os
 import shutil
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import lmdb
 
 from shardkv.store.directory import (
     DATA_FILE,
+    LOCK_FILE,
+    OWNER_FILE,
     are_gone,
     identity_at,
     inheriting_owner,
     make_directory,
-    places_of,
     sync_directory,
 )
 from shardkv.store.engine import EngineFenced, StoreError
@@ -31,17 +33,32 @@ from shardkv.store.space import COPY_SPARE_BYTES, disk_free
 
 
 class OpenPlaces:
-    """This remembers the identity (device and inode) of the database directory `path` and of its files, so that their
-    deletion or replacement can be noticed later. Create it right after opening the database."""
+    """The identities (device and inode) of the files of the database at `path`. Create it right after opening the database.
+
+    A file that cannot be examined, for example for lack of permission, does not count as lost."""
 
     def __init__(self, path: Path) -> None:
-        self._places = places_of(path)
-        self._identities = list(map(identity_at, self._places))
+        self._path = path
+        self._identities = {name: identity_at(path / name) for name in (DATA_FILE, LOCK_FILE, OWNER_FILE)}
 
-    def are_gone(self) -> bool:
-        """Return whether the database's directory or one of its files was deleted, moved or replaced since this object was
-        created. If they cannot be examined for another reason, such as a missing permission, the result is False."""
-        return are_gone(self._places, self._identities)
+    def _is_lost(self, name: str) -> bool:
+        return are_gone([str(self._path / name)], [self._identities[name]])
+
+    def has_lost_data(self) -> bool:
+        """Return whether the data file was deleted, moved or replaced."""
+        return self._is_lost(DATA_FILE)
+
+    def has_lost_locks(self) -> bool:
+        """Return whether a lock file was deleted, moved or replaced."""
+        return self._is_lost(LOCK_FILE) or self._is_lost(OWNER_FILE)
+
+    def drop_foreign_lock_file(self) -> None:
+        """Delete a lock.mdb that has replaced the open one. Call it after the last commit, and before closing the database.
+
+        While a reader keeps that file open, it has the number of the commit at which the reader came. The next writer would
+        count on from there, and lose later commits. Raises `OSError`."""
+        if self._is_lost(LOCK_FILE) and not self.has_lost_data():
+            (self._path / LOCK_FILE).unlink(missing_ok=True)
 
 
 def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path) -> None:
@@ -53,8 +70,7 @@ def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path
     """
     needed = COPY_SPARE_BYTES + sum(map(_copy_bytes, engines))
     shutil.rmtree(unfinished, ignore_errors=True)
-    if disk_free(target.parent) < needed:
-        raise OSError(errno.ENOSPC, f"the copy needs {-(-needed >> 20)} MiB of free space on that disk")
+    _require_space(target.parent, needed)
     folders = [unfinished / (engine.path.name + TEMPORARY_SUFFIX) for engine in engines]
     try:
         for engine, folder in zip(engines, folders, strict=True):
@@ -68,6 +84,11 @@ def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path
     sync_directory(target.parent)
 
 
+def _require_space(directory: Path, needed_bytes: int) -> None:
+    if disk_free(directory) < needed_bytes:
+        raise OSError(errno.ENOSPC, f"the copy needs {-(-needed_bytes >> 20)} MiB of free space on that disk")
+
+
 def _copy_bytes(engine: LmdbEngine) -> int:
     try:
         info = engine.info()
@@ -77,13 +98,23 @@ def _copy_bytes(engine: LmdbEngine) -> int:
 
 
 def _copy(engine: LmdbEngine, folder: Path) -> None:
-    """Copy the open database `engine`, without its free pages, into `folder`, which this creates. The copy is durable on
-    return."""
+    """Copy the open database `engine` into `folder`, which this creates. The copy is durable on return."""
     make_directory(folder)
-    with inheriting_owner(folder / DATA_FILE), (folder / DATA_FILE).open("xb") as file:
+    with inheriting_owner(folder / DATA_FILE), (folder / DATA_FILE).open("xb", buffering=0) as file:
         try:
-            engine._env.copyfd(file.fileno(), compact=True)
+            _copy_pages(engine, folder, file.fileno())
         except lmdb.Error as error:
             raise StoreError(str(error)) from error
         os.fsync(file.fileno())
     sync_directory(folder)
+
+
+def _copy_pages(engine: LmdbEngine, folder: Path, handle: int) -> None:
+    with suppress(lmdb.Error):
+        engine._env.copyfd(handle, compact=True)
+        return
+    # LMDB cannot leave out the free pages of a file with leaked or damaged ones. A plain copy looks at no page.
+    os.ftruncate(handle, 0)
+    os.lseek(handle, 0, os.SEEK_SET)
+    _require_space(folder, COPY_SPARE_BYTES + engine.used_bytes())
+    engine._env.copyfd(handle, compact=False)

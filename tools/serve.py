@@ -13,8 +13,8 @@ The peer writes its events to standard output, one per line. With `--json` they 
     removed     text: its group has removed the peer, which now ends normally
     stopped     nothing else: the peer ended normally
 
-After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal it ends at once. Output that nobody
-reads never blocks the peer (`shardkv.peer.output`).
+After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal it ends at once. SIGHUP ends only a
+peer that has a terminal. Output that nobody reads never blocks the peer (`shardkv.peer.output`).
 
 Exit codes: 0 the peer ended normally; 1 a bug, with a traceback; 2 the call or the settings file is wrong; 3 the data
 cannot be used, for example because it is missing, damaged or from another peer; 4 the peer cannot listen on its
@@ -32,10 +32,11 @@ import ctypes
 import gc
 import json
 import os
+import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -192,7 +193,20 @@ def serve(
     """
     report = EventWriter(as_json, file.stem if isinstance(file, Path) else "")
     run = partial(_check_and_serve, file, report, new, failpoints, host)
-    return run_with_queued_output(run, lambda text: report.line({"event": "trouble", "text": text}), _error_line)
+    with _surviving_hangups():
+        return run_with_queued_output(run, lambda text: report.line({"event": "trouble", "text": text}), _error_line)
+
+
+@contextmanager
+def _surviving_hangups() -> Iterator[None]:
+    """Ignore SIGHUP, unless the process has a terminal that could hang up. Otherwise the signal comes from a hook that means
+    "reload", and systemd would take the peer's death for a clean exit."""
+    with ExitStack() as undo:
+        try:
+            os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+        except OSError:
+            undo.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, signal.SIG_IGN))
+        yield
 
 
 def _check_and_serve(
@@ -289,7 +303,9 @@ async def _start(
     given as options. Raises `StoreError`, `OSError` and `CannotListen`."""
     import trio
 
-    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty, require_database
+    from shardkv.peer.put_back import put_back
+    from shardkv.peer.rescue_marker import consume_marker
+    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty, require_database, sole_process
 
     # 1. An empty directory may be a lost disk, which knew the peer's votes. So the peer never just makes a new one: with a
     #    settings file the operator decides (`--new`, `peer replace`), and without one the peer's group does.
@@ -302,23 +318,27 @@ async def _start(
             on_event({"event": "stopped"})
             return
 
-    # 2. The directory must have the peer's database, and no sign of a newer one.
-    require_database(settings)
+    with sole_process(settings.directory):
+        # 2. If the last process has rescued its deleted files, that copy is the disk. From here on it would be stale.
+        if done := put_back(settings.directory):
+            on_event({"event": "repaired", "text": done})
+        require_database(settings)
+        consume_marker(settings.directory)
 
-    # 3. The disk must not be one that the group has replaced. It may be newer than the settings.
-    on_disk = as_on_disk(settings)
+        # 3. The disk must not be one that the group has replaced. It may be newer than the settings.
+        on_disk = as_on_disk(settings)
 
-    if settings.found:
-        on_event({"event": "trouble", "text": STILL_FOUNDS})
-    async with trio.open_nursery() as nursery:
-        if settings.gid and settings.found == "cluster":
-            from shardkv.tools.cluster.procedures.empty_peer import join_first
+        if settings.found:
+            on_event({"event": "trouble", "text": STILL_FOUNDS})
+        async with trio.open_nursery() as nursery:
+            if settings.gid and settings.found == "cluster":
+                from shardkv.tools.cluster.procedures.empty_peer import join_first
 
-            nursery.start_soon(join_first, settings, on_event)
-        # 4. Open and repair log/ and state/ (`shardkv.peer.disk`, `shardkv.raftlog.recovery`).
-        # 5. Open the ports, and serve (`shardkv.peer.host`). `run_replicas` goes back to step 4 if that cures a fault.
-        await run(on_disk, on_event=on_event, stop=stop)
-        nursery.cancel_scope.cancel()
+                nursery.start_soon(join_first, settings, on_event)
+            # 4. Open and repair log/ and state/ (`shardkv.peer.disk`, `shardkv.raftlog.recovery`).
+            # 5. Open the ports, and serve (`shardkv.peer.host`). `run_replicas` goes back to step 4 if that cures a fault.
+            await run(on_disk, on_event=on_event, stop=stop)
+            nursery.cancel_scope.cancel()
 
 
 def _require_data(settings: PeerSettings, file: Path) -> None:
@@ -387,8 +407,6 @@ def _create(create: Callable[..., None], settings: PeerSettings) -> None:
 
 async def _until_told(run: RunPeer, settings: PeerSettings, report: EventWriter) -> None:
     """Run the peer. The first signal asks it to end, the second ends it at once."""
-    import signal
-
     import trio
 
     stop = trio.Event()
@@ -410,6 +428,7 @@ def prepare(arguments: Sequence[str]) -> None:
     """Load what each peer would load for itself (see `shardkv.tools.cluster.fork_server`)."""
     for module in (
         "shardkv.tools.audit.processes",
+        "shardkv.peer.put_back",
         "shardkv.tools.cluster.cut_file",
         "shardkv.tools.cluster.files.peer_directory",
         "shardkv.tools.cluster.processes",

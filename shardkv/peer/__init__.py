@@ -8,6 +8,7 @@ askers                         tells the journal who has asked for a change
 disk, first_format             opens, repairs and watches the disk
 cut_entries                    saves the entries that a repair cuts from the log
 open_databases, rescue         notices that the disk's files were deleted, and saves them
+rescue_marker, put_back        whether the next start may put that copy back, and how it does
 output                         standard output and standard error, which never block
 ports, waiting                 opens ports; those of a peer that has no disk to serve from
 disk_views, exports            the disk for callers that cannot read its files

@@ -86,6 +86,9 @@ async def host(
     gone = replica.gone or replica.databases.gone()  # it may have been stopped just after the deletion
     if replica.gone or (gone and replica.settings.directory.exists()):
         await rescue(replica, gone)
+    for writer, _ in replica.writers:
+        writer.close()
+    replica.databases.drop_foreign_lock_files()
     replica.close()
     if replica.damage:
         replica.trouble(replica.damage)
@@ -117,6 +120,7 @@ class _Host:
         self._tokens: TokenWatch | None = None
         self._askers = self._askers_of(replica)
         self._free_bytes: int | None = None
+        self._had_lost_locks = False
         self._admin = Admin(replica, lambda: self._port.status(), self._status, self._broken, self._views, stop, tasks)
         self._server = GroupServer(
             replica.node,
@@ -160,6 +164,7 @@ class _Host:
             me = {settings.name: address_text(settings.peers[settings.peer])}
             standing = Standing(replica.to_controllers, settings.gid, me, self._past, settings.directory)
             self._tokens = TokenWatch(self._access or Access({}), standing, settings.directory, self._port.check_tokens)
+            replica.store_tokens = self._tokens.store_again
             if settings.gid:  # a group that was given up must not open its port
                 await tasks.start(self._tokens.run, replica.trouble)
             else:
@@ -257,6 +262,19 @@ class _Host:
             replica.scope.cancel()
         else:
             replica.make_room()
+            self._renew_lost_locks()
+
+    def _renew_lost_locks(self) -> None:
+        """Open the databases again if a lock file is lost, since readers no longer see that they are in use."""
+        replica = self._replica
+        has_lost_locks = replica.databases.have_lost_locks()
+        # Wait for a second look: an `rm` or a `tar` may be on its way to the data files, and only open ones can be rescued.
+        is_due = has_lost_locks and self._had_lost_locks and not replica.shrink.is_set()
+        self._had_lost_locks = has_lost_locks
+        if is_due and not replica.forked():  # after a fork, `run_replicas` would end the peer
+            replica.trouble("a lock file was deleted or replaced: it opens its databases again")
+            replica.store_lists()
+            replica.shrink.set()
 
     def _note_free(self, free_bytes: int) -> None:
         self._free_bytes = free_bytes

@@ -42,9 +42,15 @@ class KvsrvReplica(Replica):
     node: KvServer
 
     def __init__(
-        self, settings: PeerSettings, machine: VersionedMachine, on_event: Callable[[Event], None], config_of: ConfigOf
+        self,
+        settings: PeerSettings,
+        machine: VersionedMachine,
+        on_event: Callable[[Event], None],
+        config_of: ConfigOf,
+        *,
+        shrink_from: float = 0.0,
     ) -> None:
-        """Open the disk. Raises `StoreError`."""
+        """Open the disk. Raises `StoreError`. `shrink_from` is for `run_replicas`; a kvsrv never restarts to shrink."""
         super().__init__(settings, machine, on_event)
         path = settings.directory / "state"
         self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"), map_bytes=settings.map_bytes)

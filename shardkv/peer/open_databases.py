@@ -8,12 +8,15 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from shardkv.peer.disk import PeerEngine
+from shardkv.peer.rescue_marker import write_marker
 from shardkv.places import RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX
+from shardkv.store.directory import identity_at
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.rescue import OpenPlaces, copy_databases
 
@@ -30,15 +33,24 @@ class OpenDatabases:
         self.directory = directory
         self._engines = [engine for engine in engines if isinstance(engine, LmdbEngine)]
         self._places = {engine.path.name: OpenPlaces(engine.path) for engine in self._engines}
+        self._directory_identity = identity_at(directory) if self._engines else None
 
     def gone(self) -> list[str]:
-        """Return the names of the peer's databases of which a file was deleted, moved or replaced since they were opened.
-        The names are "log" for the Raft log and "state" for the state machine's data."""
-        return [name for name, places in self._places.items() if places.are_gone()]
+        """Name the databases, "log" or "state", whose data file was deleted, moved or replaced since they were opened."""
+        return [name for name, places in self._places.items() if places.has_lost_data()]
+
+    def have_lost_locks(self) -> bool:
+        """Return whether a lock file was deleted, moved or replaced. Opening the databases again repairs that."""
+        return any(places.has_lost_locks() for places in self._places.values())
+
+    def drop_foreign_lock_files(self) -> None:
+        """See `OpenPlaces.drop_foreign_lock_file`."""
+        for places in self._places.values():
+            places.drop_foreign_lock_file()
 
     async def copy(self) -> Path:
         """Copy all of the peer's open databases into a new folder in the peer's directory, and return that folder. This
-        also works if their files were deleted.
+        also works if their files were deleted. The copy gets a marker, if the next start may put it back.
 
         Nothing may write to the databases any more. Raises `OSError` or `StoreError` if the copy fails, and may then be
         called again.
@@ -46,4 +58,8 @@ class OpenDatabases:
         target = self.directory / f"{RESCUED_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         unfinished = self.directory / f"{UNFINISHED_RESCUE_PREFIX}{os.getpid()}"
         await trio.to_thread.run_sync(copy_databases, self._engines, unfinished, target, abandon_on_cancel=True)
+        with suppress(OSError):  # the data is safe, and trying again would make a second copy
+            # If the whole directory was swapped or unmounted, the real one may return, and the peer would have two disks.
+            if identity_at(self.directory) == self._directory_identity:
+                write_marker(target)
         return target

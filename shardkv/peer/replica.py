@@ -16,7 +16,7 @@ import time
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cached_property
 from random import SystemRandom
 from typing import Any
@@ -25,6 +25,7 @@ import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.peer.address_book import FILE as ADDRESSES_FILE
 from shardkv.peer.address_book import AddressBook
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import PeerEngine, PeerWriter
@@ -33,6 +34,8 @@ from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.output import wait_for_output
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
+from shardkv.peer.tokens import FILE as TOKENS_FILE
+from shardkv.places import EPOCH_FILE
 from shardkv.raftlog import features
 from shardkv.raftlog.incarnations import Sender
 from shardkv.raftlog.levels import Level
@@ -41,6 +44,7 @@ from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import Troubles
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.store.directory import sync_file
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 
 Event = dict[str, Any]
@@ -111,7 +115,10 @@ class Replica(ABC):
         self.gone: list[str] = []
         """The databases whose files were deleted or replaced, if the replica has ended for that."""
         self.shrink = trio.Event()
-        """Set to end this replica normally. The next one shrinks the files when it opens them."""
+        """Set to end this replica normally. The next one opens the databases again, which shrinks them if that helps, and
+        replaces lost lock files."""
+        self.store_tokens: Callable[[], None] = lambda: None
+        """Set by the host, which knows them."""
         self._failures = Troubles(self.trouble)
         self._die = die
 
@@ -127,6 +134,15 @@ class Replica(ABC):
         """The disk has failed. End the process, unless a new replica can repair this."""
         if not (isinstance(error, CorruptRecord) and self.start_over(str(error))):
             self._die(self.settings.name, self.on_event, error)
+
+    def store_lists(self) -> None:
+        """Write the tokens and addresses that the peer has learned again. Whoever has deleted or replaced files of its
+        databases may have hit these too, and the next start needs them until it hears the controllers."""
+        self.store_tokens()
+        self.book._save()
+        for name in (TOKENS_FILE, EPOCH_FILE, ADDRESSES_FILE):
+            with suppress(OSError):  # all of it can be learned again
+                sync_file(self.settings.directory / name)
 
     def address_of(self, peer: int) -> str | None:
         """Where a peer of the group is now."""

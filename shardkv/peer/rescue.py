@@ -1,7 +1,8 @@
 """What a peer does when its log/ or state/ was deleted or replaced while it ran.
 
 The peer's open files still have all its data, and may be the last copy: one wrong `rm` can reach every peer of a group.
-So the peer stops serving, copies both databases into a new folder in its directory, and then exits.
+So the peer stops serving, copies both databases into a new folder in its directory, and then exits. Its next start puts
+the copy back (`shardkv.peer.put_back`).
 
 **The rule**: until the copy is durable, the peer exits only after a second signal, or if its whole directory is gone.
 Meanwhile it takes no part in Raft, and its ports only tell why (`shardkv.peer.waiting`).
@@ -17,8 +18,8 @@ import trio
 
 from shardkv.peer.disk import store_fork
 from shardkv.peer.replica import Replica
+from shardkv.peer.rescue_marker import put_back_text
 from shardkv.peer.waiting import Waiting
-from shardkv.places import put_back_text
 from shardkv.raftlog.net.address import CannotListen
 from shardkv.store.engine import StoreError
 
@@ -70,6 +71,7 @@ async def _copy(replica: Replica, waiting: Waiting, cause: str) -> Path | None:
                 return None
             if forked := replica.forked():  # the file that remembers this may be deleted too
                 store_fork(directory, forked)
+            replica.store_lists()
             return await replica.databases.copy()
         except (OSError, StoreError) as error:
             waiting.set_reason(

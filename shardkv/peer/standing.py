@@ -123,7 +123,12 @@ class Standing:
             take([] if tokens is None else tokens)
         if epoch > self.epoch:  # only now: after a restart, the stored list counts as one of this epoch
             self.epoch = epoch
-            self._store(EPOCH_FILE, f"{epoch}\n")
+            self.store_epoch()
+
+    def store_epoch(self) -> None:
+        """Store the epoch, if there has been a rebuild."""
+        if self.epoch:
+            self._store(EPOCH_FILE, f"{self.epoch}\n")
 
     def _believe(self, epoch: int) -> None:
         if epoch < max(self.epoch, self._past().epoch, self._controllers.epoch):

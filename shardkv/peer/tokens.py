@@ -128,11 +128,19 @@ class TokenWatch:
         self._grants = grants
         self._access.grant({grant.verifier: grant.role for grant in grants})
         self._changed()
+        self._store()
+
+    def store_again(self) -> None:
+        """Store the list and its epoch, whose files may have been deleted, or replaced by old ones."""
+        self._store()
+        self._standing.store_epoch()
+
+    def _store(self) -> None:
         with suppress(OSError):
             beside = self._file.with_suffix(".new")
             beside.unlink(missing_ok=True)
             # Who has a verifier could play a server, and learn the token of who connects to it.
             with inheriting_owner(beside):
                 beside.touch(0o600)
-            beside.write_bytes(dumps([list(grant) for grant in grants]))
+            beside.write_bytes(dumps([list(grant) for grant in self._grants]))
             beside.replace(self._file)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from shardkv.codes import Code, error
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.host import host
-from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
@@ -121,7 +121,10 @@ def main(arguments: list[str]) -> int:
     machine = machine_of(name)
 
     async def run(spec: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
-        await host(RaftReplica(spec, HostedMachine(machine()), on_event), stop)
+        await run_replicas(
+            lambda **after: RaftReplica(spec, HostedMachine(machine()), on_event, **after),
+            lambda replica: host(replica, stop),
+        )
 
     def kind(settings: PeerSettings) -> Any:
         return run, lambda spec: create_machine_peer(spec, machine, forming=True)

@@ -1,13 +1,16 @@
-"""A peer whose log/ or state/ is deleted while it runs stops serving, saves its open files, and exits."""
+"""A peer whose log/ or state/ is deleted while it runs stops serving, saves its open files, and exits. Its next
+start puts them back."""
 
 from __future__ import annotations
 
 import os
 import re
 import shutil
+import signal
+import struct
 import subprocess
 import sys
-from contextlib import asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -18,17 +21,20 @@ import shardkv
 from shardkv.ctrler.service import create_controller, run_controller
 from shardkv.errors import leaves
 from shardkv.peer import disk, rescue
+from shardkv.peer.put_back import find_disk
 from shardkv.peer.replica import FATAL_EXIT
 from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
 from shardkv.protocol import Method
 from shardkv.store import rescue as copying
-from shardkv.store.engine import CannotOpen, StoreError
+from shardkv.store.data_file import read_file_sizes
+from shardkv.store.directory import end_ownership, take_ownership
+from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import SEEMS_FULL
 from shardkv.store.stamp import Stamp
+from shardkv.tools import serve
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import WrongCall
-from shardkv.tools.cluster.files.peer_directory import require_database
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
@@ -51,9 +57,17 @@ class Peer:
 
     async def run(self) -> None:
         try:
-            await run_controller(self.settings, on_event=self.events.append, stop=self.stop)
+            await serve._start(run_controller, None, self.settings, on_event=self.events.append, stop=self.stop)
         except* StoreError as errors:
             self.error = str(leaves(errors)[0])
+
+    def starts(self) -> list[dict]:
+        return [event for event in self.events if event["event"] == "recovered"]
+
+    async def start_and_stop(self) -> None:
+        self.error = None
+        self.stop.set()
+        await self.run()
 
     def has_said(self, words: str) -> bool:
         return any(words in str(event) for event in self.events)
@@ -86,21 +100,90 @@ ACCIDENTS = {
     "log": ("kvraft", lambda peer: shutil.rmtree(peer / "log")),
     "state": ("kvraft", lambda peer: (peer / "state").rename(peer / "moved")),
     "replaced": ("kvraft", lambda peer: put_a_copy_in_place(peer / "log/data.mdb")),
-    "lock": ("kvraft", lambda peer: (peer / "log/lock.mdb").unlink()),
     "kvsrv": ("kvsrv", lambda peer: (peer / "state/data.mdb").unlink()),
 }
 
 
 @pytest.mark.parametrize("accident", ACCIDENTS)
-async def test_a_peer_saves_its_databases_and_names_the_copy(tmp_path, accident):
+async def test_a_peer_saves_its_databases_and_its_next_start_puts_them_back(tmp_path, accident):
     store, happen = ACCIDENTS[accident]
     async with running(tmp_path, store) as peer:
         happen(peer.directory)
     (copy,) = peer.directory.glob("*rescue*")
     assert f"saved its data in {copy}." in peer.error and not peer.has_said("'stopped'")
-    with pytest.raises(CannotOpen, match=f"saved its data in {copy}"):  # what is in its directory now may be older
-        require_database(peer.settings)
     assert sorted(path.parent.name for path in copy.glob("*/data.mdb")) == ["log", "state"][store == "kvsrv" :]
+    await peer.start_and_stop()
+    assert peer.error is None and peer.has_said(f"{copy.name} was put back")
+    assert [start["boot"] for start in peer.starts()] == ([None, None] if store == "kvsrv" else [1, 2])
+    assert not copy.exists() and not (peer.directory / "put-back").exists()
+
+
+@pytest.mark.parametrize(
+    ("store", "file"), [("kvraft", "log/lock.mdb"), ("kvraft", "state/owner.lock"), ("kvsrv", "state/owner.lock")]
+)
+async def test_a_peer_that_loses_a_lock_file_opens_its_databases_again(tmp_path, store, file):
+    async with running(tmp_path, store) as peer:
+        (peer.directory / file).unlink()
+        await eventually(lambda: len(peer.starts()) == 2 or peer.error)
+        peer.stop.set()
+    assert peer.error is None and (peer.directory / file).exists() and not rescued_copy(peer.directory)
+
+
+async def test_a_peer_that_lost_its_lock_exits_if_another_has_taken_it(tmp_path):
+    async with running(tmp_path) as peer:
+        (peer.directory / "log/owner.lock").unlink()
+        other = take_ownership(peer.directory / "log")
+    end_ownership(other)
+    assert "in use by another process" in peer.error and not rescued_copy(peer.directory)
+
+
+READER = (
+    "import lmdb, sys; env = lmdb.open(sys.argv[1], readonly=True, lib_version=0); print(flush=True); sys.stdin.read()"
+)
+
+
+async def test_a_reader_that_has_made_a_new_lock_file_sets_no_commit_back(tmp_path):
+    with ExitStack() as stack:
+        async with running(tmp_path) as peer:
+            (peer.directory / "log/lock.mdb").unlink()
+            words = [sys.executable, "-c", READER, peer.directory / "log"]
+            reader = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            assert reader.stdout.readline()
+            readers_file = (peer.directory / "log/lock.mdb").stat().st_ino
+            await eventually(lambda: len(peer.starts()) == 2 or peer.error)
+            peer.stop.set()
+        assert peer.error is None and (peer.directory / "log/lock.mdb").stat().st_ino != readers_file
+
+
+async def test_no_second_process_starts_from_old_files_beside_one_that_is_about_to_rescue(tmp_path):
+    async with running(tmp_path) as peer:
+        for file in list(peer.directory.glob("*/*.*")):
+            put_a_copy_in_place(file)
+        with pytest.raises(StoreError, match="unless it is rescuing"):
+            await serve._start(run_controller, None, peer.settings, on_event=print, stop=peer.stop)
+    assert find_disk(peer.directory).copy
+
+
+async def test_a_copy_in_another_directory_than_the_peer_had_is_left_to_the_operator(tmp_path):
+    async with running(tmp_path) as peer:
+        peer.directory.rename(tmp_path / "unmounted")
+        peer.directory.mkdir()
+    await peer.start_and_stop()
+    assert "has no marker" in peer.error and rescued_copy(peer.directory)
+
+
+def test_a_file_with_a_leaked_page_is_copied_too(tmp_path):
+    path = tmp_path / "log"
+    LmdbEngine.create(path, ["meta"], Stamp("log", b"c" * 16, 1, 0, 1), lambda txn: txn.put("meta", b"key", b"kept"))
+    sizes, data = read_file_sizes(path), bytearray((path / "data.mdb").read_bytes())
+    for meta_page in (0, sizes.page_bytes):  # one more page, which is neither in use nor free
+        struct.pack_into("=Q", data, meta_page + 136, sizes.needed_bytes // sizes.page_bytes)
+    (path / "data.mdb").write_bytes(data + bytes(sizes.page_bytes))
+    with closing(LmdbEngine.open(path, ["meta"], None)) as engine:
+        assert not engine.shrink()
+        copying.copy_databases([engine], tmp_path / "unfinished", tmp_path / "rescued")
+    with closing(LmdbEngine.open(tmp_path / "rescued/log", ["meta"], None)) as copy:
+        assert copy.get("meta", b"key") == b"kept"
 
 
 async def test_a_peer_that_is_stopped_before_its_next_look_saves_them_too(tmp_path, monkeypatch):
@@ -220,15 +303,14 @@ def test_every_key_comes_back_from_the_copies_of_a_whole_group(in_a_folder):
         kv.put_many(values)
     delete_databases(*peers)
     copies = [rescued_copy(peer) for peer in peers]
-    for line, code in (("status", 1), ("inspect shardkv-data", 1), ("up --detach", 3)):
-        assert f"{copies[0]}. Unless" in do(line, code)
-    assert str(copies[0]) in do("backup none.backup --from shardkv-data", 3)
+    for line, code in (("status", 1), ("inspect shardkv-data", 1)):
+        assert f"{copies[0]}. Start the peer" in do(line, code)
+    assert "300 keys" in do("backup whole.backup --from shardkv-data")
     assert "300 keys" in do(
         "backup all.backup --from shardkv-data/server-0-0 " + " ".join(f"--from {copy}" for copy in copies)
     )
-    for copy in copies:
-        for kind in ("log", "state"):
-            (copy / kind).rename(copy.parent / kind)
+    for kind in ("log", "state"):  # it can still be done by hand
+        (copies[0] / kind).rename(peers[0] / kind)
     do("up --detach")
     with shardkv.connect_sync(in_a_folder, deadline_s=LIMIT_S) as kv:
         assert {key: value for key, value, *_ in kv.scan()} == values
@@ -241,6 +323,21 @@ def test_every_key_comes_back_from_the_copies_of_a_whole_group(in_a_folder):
     assert rescued_copy(peers[0]) is None
     until(lambda: call("status").exit_code == 0)
     assert "rescued" not in do("inspect shardkv-data")
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_a_peer_outlives_a_hangup_and_knows_its_tokens_after_a_rescue(in_a_folder):
+    do("up --detach --ctrl-peers 1 --groups 1 --replicas 1")
+    peer, token = in_a_folder / "server-1-0", call("token", "add", "shop").stdout.strip()
+    os.kill(int(pid_file(in_a_folder, peer.name).read_text().split()[0]), signal.SIGHUP)
+    with shardkv.connect_sync(in_a_folder, token=token, deadline_s=LIMIT_S) as kv:
+        kv.put("order", b"paid")
+        do("peer stop server-0-0")
+        (peer / "tokens").unlink()
+        delete_databases(peer)
+        do("peer start server-1-0")
+        assert kv.get("order").value == b"paid"
 
 
 @pytest.mark.process

@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import RESCUED_PREFIX, peer_name, put_back_text, rescued_copy
+from shardkv.places import RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name
 from shardkv.raftlog.types import NEAR
-from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
+from shardkv.store.directory import (
+    InUse,
+    end_ownership,
+    has_owner,
+    hold_directory,
+    inheriting_owner,
+    names_in_use,
+    sync_directory,
+    take_ownership,
+)
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -31,6 +41,7 @@ OWN_NAMES = (
     "exports",
     "past",
     "repair",
+    RESCUE_MARKER_FILE,
     "cut-entries",
 )
 """What a peer has in its directory, without the suffixes that some of these get. The log comes first."""
@@ -59,12 +70,21 @@ def is_empty(directory: Path) -> bool:
     return not directory.exists() or set(names_in_use(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
 
 
+@contextmanager
+def sole_process(directory: Path) -> Iterator[None]:
+    """Keep other processes of this peer from starting during the block, whatever happens to the lock files of its
+    databases. Raises `InUse` if one runs already."""
+    with hold_directory(directory) as is_held:
+        if not is_held:
+            for database in filter(has_owner, (directory / "log", directory / "state")):
+                end_ownership(take_ownership(database))  # this refusal has the process's id
+            raise InUse(f"{directory} is in use by another process: stop it first, unless it is rescuing its files")
+        yield
+
+
 def require_database(settings: PeerSettings) -> None:
-    """For a directory that is not empty: raise `CannotOpen`, naming what it has, if the peer's database is missing, or if
-    the peer has a rescued copy. That copy may be the only one with the last acknowledged writes."""
+    """For a directory that is not empty: raise `CannotOpen`, naming what it has, if the peer's database is missing."""
     directory, database = settings.directory, "state" if settings.is_kvsrv else "log"
-    if copy := rescued_copy(directory):
-        raise CannotOpen(f"its files were deleted, moved or replaced while the peer ran. {put_back_text(copy)}")
     if not (directory / database).is_dir():
         names = ["files in lost+found" if name == "lost+found" else repr(name) for name in names_in_use(directory)]
         listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)

@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.places import put_back_text, settings_file, split_name
+from shardkv.peer.rescue_marker import put_back_text
+from shardkv.places import settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.common.recovery_text import BegunRecovery

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
-from shardkv.places import MANIFEST_FILE, RESCUED_PREFIX, peer_name, settings_file, split_name
+from shardkv.places import MANIFEST_FILE, RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name, settings_file, split_name
 from shardkv.shell import command
 from shardkv.store.directory import names_in_use
 from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
@@ -201,7 +201,7 @@ def _children(path: Path) -> list[Path]:
 
 
 def _is_peer(path: Path) -> bool:
-    return is_folder(path / "log") or is_folder(path / "state")
+    return is_folder(path / "log") or is_folder(path / "state") or os.access(path / RESCUE_MARKER_FILE, os.F_OK)
 
 
 def _is_named(path: Path) -> bool:

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.places import log_file, peer_name, put_back_text, rescued_copy, split_name
+from shardkv.peer.rescue_marker import is_marked, put_back_text
+from shardkv.places import log_file, peer_name, rescued_copy, split_name
 from shardkv.raftlog.types import REPAIRED, ZERO
 from shardkv.shell import command
 from shardkv.store.directory import DATA_FILE
@@ -30,6 +31,7 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
         advice = "The peer does not need past/, and its group's other peers may have that history."
         yield Finding("note", "unreadable", str(disk.place / "past"), disk.facts.past_damage, advice=advice)
     if not found:
+        yield from _rescued(disk)
         if disk.facts is None:
             text = "it runs an older release, which tells only its damage and its committed entries"
             yield Finding("unchecked", "not-compared", place, text, advice="Give its directory instead of its address.")
@@ -42,6 +44,19 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
     more = [f"... and {len(found) - 1 - EVIDENCE_MAX} more"] if len(found) > EVIDENCE_MAX + 1 else []
     evidence = (*found[1 : EVIDENCE_MAX + 1], *more)
     yield Finding("fault", kind, place, found[0], (disk.label,), evidence, cause, _advice(disk, group, kind, whole))
+
+
+def _rescued(disk: Disk) -> Iterator[Finding]:
+    """Report a rescued copy in the directory of a peer whose disk could be read."""
+    if (copy := rescued_copy(disk.place)) is None:
+        return
+    place, advice = str(disk.place), f"{put_back_text(copy)}."
+    if is_marked(copy):
+        text = "its files were deleted, moved or replaced while it ran"
+        yield Finding("fault", "missing", place, text, (disk.label,), advice=advice)
+    else:
+        text = f"{copy.name} was not read, and the peer does not start while that copy is there"
+        yield Finding("note", "mixed", place, text, advice=advice)
 
 
 def _gone(disk: Disk) -> list[str]:

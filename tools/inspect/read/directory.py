@@ -26,7 +26,8 @@ from shardkv.config import NSHARDS
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.peer.first_format import refuse_old_peer
-from shardkv.places import example_peer, peer_directories, peer_name, rescued_copy
+from shardkv.peer.put_back import find_disk
+from shardkv.places import example_peer, peer_directories, peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_slot, state_tables
 from shardkv.store.data_file import (
@@ -80,18 +81,19 @@ def _paths(directory: Path) -> dict[str, Path]:
         raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
     if not os.access(directory, os.X_OK):
         raise NotThere(f"this user may not read {directory}")
-    found = [kind for kind in ("log", "state") if (directory / kind).is_dir()]
+    disk = find_disk(directory)
+    found = [kind for kind, path in disk.databases.items() if path.is_dir()]
     if "state" not in found and (peers := peer_directories(directory)):
         raise NotThere(
             f"{directory} is the directory of a cluster: give that of one peer, such as {example_peer(peers)}"
         )
-    if "log" not in found and (copy := rescued_copy(directory)):
-        raise NotThere(f"{directory}: its databases were deleted, and the peer has saved them in {copy}")
+    if not disk.databases:
+        raise NotThere(f"{directory}: {disk.refusal}. To read a copy, give its path")
     if not found:
         raise NotThere(f"{directory} is not the directory of a peer: it has no state/")
     refuse_old_peer(directory)
-    slots = any("@" in name for names in table_names(directory / "state") for name in names)  # a kvsrv has none
-    return {kind: directory / kind for kind in (("log", "state") if "log" in found or slots else ("state",))}
+    slots = any("@" in name for names in table_names(disk.databases["state"]) for name in names)  # a kvsrv has none
+    return {kind: disk.databases[kind] for kind in (("log", "state") if "log" in found or slots else ("state",))}
 
 
 def _must_be_there(path: Path) -> None:

@@ -1,0 +1,184 @@
+"""Which files are a peer's disk after a rescue (`find_disk`), and how a start puts a rescued copy back (`put_back`).
+
+**The rule**: a stale copy never returns, because the peer would forget votes and acknowledged writes. In any doubt nothing
+is moved, and the operator decides. docs/internals/rescue.md has the argument.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+from shardkv.peer.rescue_marker import KINDS, by_hand_text, marked_databases
+from shardkv.places import rescued_copies
+from shardkv.raftlog.storage import LOG_TABLES, read_boot, read_hard
+from shardkv.raftlog.types import LogId, PeerId
+from shardkv.store.directory import DATA_FILE, InUse, has_writer, sync_directory
+from shardkv.store.engine import CannotOpen, ReadTxn, StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.stamp import read_stamp
+
+LEFTOVER = "leftover"
+"""What lay in the place of log/ is kept as `log.leftover-1`, and so on."""
+
+
+class Promises(NamedTuple):
+    """How far a log/ has come. On one disk, none of this ever goes back."""
+
+    boot: int
+    term: int
+    vote: PeerId | None
+    highest: LogId
+
+    @classmethod
+    def read(cls, log: ReadTxn) -> Promises:
+        """Read them. Raises `StoreError`."""
+        hard = read_hard(log)
+        return cls(read_boot(log), hard.term, hard.vote, hard.highest)
+
+    def include(self, other: Promises) -> bool:
+        """Return whether `other` can be this log/, as it is or as it once was."""
+        keeps_vote = self.term > other.term or (self.term == other.term and other.vote in (None, self.vote))
+        return keeps_vote and self.boot >= other.boot and self.highest >= other.highest
+
+
+class FoundDisk(NamedTuple):
+    """The files that are a peer's disk."""
+
+    databases: Mapping[str, Path]
+    """The places of "log" and "state", which need not exist. Empty if that is in doubt."""
+    copy: Path | None = None
+    """The rescued copy that the next start puts back."""
+    refusal: str = ""
+    """Why the peer may not start, and what helps. There is always one if `databases` is empty."""
+
+
+def find_disk(directory: Path) -> FoundDisk:
+    """Decide which files in a peer's directory are its disk, for its start and for all readers. Changes nothing."""
+    in_place = {kind: directory / kind for kind in KINDS}
+    if not (copies := rescued_copies(directory)):
+        return FoundDisk(in_place)
+    copy = copies[-1]
+    marked = marked_databases(copy)
+    if len(copies) > 1:
+        doubt = f"there are several copies ({', '.join(one.name for one in copies)}), and only the newest may stay"
+    elif not marked:
+        doubt = "the copy was unpacked, moved or changed, or has no marker, so it may be stale"
+    else:
+        doubt = _objection(directory, marked)
+    if not doubt:
+        return FoundDisk(in_place | marked, copy)
+    cause = "its files were deleted, moved or replaced while the peer ran"
+    refusal = f"{cause}, and {doubt}. {by_hand_text(copy)}"
+    # An old copy from an archive must not keep readers from the files that the peer has used since.
+    if any(map(has_writer, in_place.values())):
+        return FoundDisk(in_place, refusal=refusal)
+    with suppress(StoreError, OSError):
+        present, saved = _promises(directory / "log"), _promises_of_copies(directory, copies)
+        if all(map(present.include, saved)):
+            if present not in saved:
+                names = " and ".join(map(str, copies))
+                refusal = (
+                    f"its log/ is newer than what it once rescued: move {names} out of {directory}, and start the peer"
+                )
+            return FoundDisk(in_place, refusal=refusal)
+    return FoundDisk({}, refusal=refusal)
+
+
+def _objection(directory: Path, marked: Mapping[str, Path]) -> str:
+    """Say why the marked databases may not replace those in the directory; "" if they may."""
+    rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
+    if "log" not in marked and (rivals or _has_file(directory / "log")):
+        return "a server without a log cannot tell whether the copy is newer than the files in its place"
+    # A state/ holds no promises, so an unreadable one is no objection.
+    with suppress(StoreError, OSError):
+        if "state" in rivals and _owner(directory / "state") != _owner(marked["state"]):
+            return "the state/ in its directory is of another disk than the copy"
+    if "log" not in rivals:
+        return ""
+    try:
+        if _owner(directory / "log") != _owner(marked["log"]):
+            return "the log/ in its directory is of another disk than the copy"
+        if not _promises(marked["log"]).include(_promises(directory / "log")):
+            return "the log/ in its directory has a start, a vote or an entry that the copy lacks"
+    except (StoreError, OSError) as error:
+        return f"the log/ in its directory cannot be compared with the copy ({error})"
+    return ""
+
+
+def _has_file(database: Path) -> bool:
+    """Return False only if the database certainly has no data file."""
+    try:
+        (database / DATA_FILE).lstat()
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+    return True
+
+
+def _owner(database: Path) -> tuple[bytes, int, int, int]:
+    with closing(LmdbEngine.open_readonly(database, ("meta",), lock=False)) as engine, engine.read() as txn:
+        stamp = read_stamp(txn, str(database))
+    return stamp.cluster, stamp.gid, stamp.peer, stamp.incarnation
+
+
+def _promises(log: Path) -> Promises:
+    with closing(LmdbEngine.open_readonly(log, LOG_TABLES, lock=False)) as engine, engine.read() as txn:
+        return Promises.read(txn)
+
+
+def _promises_of_copies(directory: Path, copies: Sequence[Path]) -> list[Promises]:
+    """Read them. Raises `StoreError` unless they can be compared with those of the directory's log/."""
+    if any(_owner(copy / "log") != _owner(directory / "log") for copy in copies):
+        raise StoreError("a copy is of another disk")
+    return [_promises(copy / "log") for copy in copies]
+
+
+def put_back(directory: Path) -> str:
+    """Move the peer's rescued copy into place, if it has one. Return a line for its log, or "" if there was nothing to do.
+
+    The caller holds the directory (`hold_directory`), and consumes the marker before it opens a database. Only folders are
+    renamed, durably. After a crash or an `OSError`, call this again. Raises `CannotOpen` if the peer may not start.
+    """
+    disk = find_disk(directory)
+    if disk.refusal:
+        raise CannotOpen(disk.refusal)
+    if disk.copy is None:
+        return ""
+    kinds = [kind for kind in KINDS if disk.databases[kind].parent == disk.copy]
+    in_the_way = [directory / kind for kind in kinds if os.path.lexists(directory / kind)]
+    for path in in_the_way:
+        _require_movable(path, disk.copy)
+
+    # log/ leaves first and arrives last. No peer starts without one, so none ever starts from a mix of old and new.
+    leftovers = [_move_aside(path) for path in in_the_way]
+    for kind in reversed(kinds):
+        (disk.copy / kind).rename(directory / kind)
+        sync_directory(directory)
+        sync_directory(disk.copy)
+    with suppress(OSError):
+        disk.copy.rmdir()
+    kept = f". What lay there is kept as {' and '.join(leftovers)}, which you can delete" if leftovers else ""
+    return f"its rescued copy {disk.copy.name} was put back{kept}"
+
+
+def _require_movable(database: Path, copy: Path) -> None:
+    if has_writer(database):
+        raise InUse(f"{database} is in use by another process, so {copy} is not put back: stop that process first")
+    if database.is_symlink() or os.path.ismount(database):  # the copy would end up on another disk than was chosen
+        raise CannotOpen(
+            f"{database} is a link or a mount point, so {copy} is not put back. For each folder of the copy, move all files "
+            f"out of the peer's folder of that name, and the copy's {DATA_FILE} into it. Then start the peer"
+        )
+
+
+def _move_aside(database: Path) -> str:
+    """Give the database an unused name, durably, and return that name."""
+    places = (database.with_suffix(f".{LEFTOVER}-{number}") for number in count(1))
+    place = next(place for place in places if not os.path.lexists(place))
+    database.rename(place)
+    sync_directory(database.parent)
+    return place.name

@@ -1,0 +1,106 @@
+"""The marker that lets the next start put a rescued copy back, once.
+
+It is a file in the peer's directory, which names the copy and has the *fingerprints* of its folder and its data files. No
+program can give a file a fingerprint of its choice. So the marker fits only the files that the peer wrote, and only until
+somebody moves, unpacks or uses them (docs/internals/rescue.md).
+
+Nothing here opens a database, so a damaged one cannot kill the caller.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from shardkv.places import RESCUE_MARKER_FILE, rescued_copies
+from shardkv.store.directory import DATA_FILE, OWNER_FILE, inheriting_owner, sync_directory, sync_file
+
+KINDS = ("log", "state")
+_MARKER_BYTES_MAX = 512
+
+
+def _fingerprint(path: Path) -> str | None:
+    """Return what tells this file from each copy and each later state of it, or None if it is missing.
+
+    An inode's number is soon given to another file, so its change time is added. The device's number may change at a reboot.
+    """
+    try:
+        status = path.lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return f"{status.st_ino}:{status.st_ctime_ns}"
+
+
+def write_marker(copy: Path) -> None:
+    """Mark the copy that this process has just made. The marker is durable on return. Raises `OSError`."""
+    files = {kind: copy / kind / DATA_FILE for kind in KINDS if (copy / kind).is_dir()}
+    for path in (*files.values(), copy):
+        sync_file(path)  # a change time must survive a power cut too
+    fingerprints = {kind: _fingerprint(file) for kind, file in files.items()}
+    marker = copy.parent / RESCUE_MARKER_FILE
+    marker.unlink(missing_ok=True)
+    with inheriting_owner(marker), marker.open("x", encoding="ascii") as stream:
+        json.dump({"copy": copy.name, "folder": _fingerprint(copy), "files": fingerprints}, stream)
+    sync_file(marker)
+    sync_directory(copy.parent)
+
+
+def consume_marker(directory: Path) -> None:
+    """Delete the marker durably, because the peer is about to outdate its copy. Raises `OSError`."""
+    if (directory / RESCUE_MARKER_FILE).exists():
+        sync_directory(directory)  # a start that was killed may have left its last rename unsynced
+        (directory / RESCUE_MARKER_FILE).unlink()
+        sync_directory(directory)
+
+
+def marked_databases(copy: Path) -> dict[str, Path]:
+    """Return where each database of the copy is now, by kind. Return nothing unless the marker vouches for all of them."""
+    with suppress(OSError, ValueError):
+        match _read_marker(copy.parent):
+            case {"copy": copy.name, "folder": str(folder), "files": {"state": str()} as files}:
+                databases = {kind: _find(copy, kind, files[kind]) for kind in KINDS if kind in files}
+                # A peer of 0.9.0 ignores the marker, and may have run while the copy's folder was elsewhere. But taking a
+                # database out changes that folder too. Then this database shows that no peer has run.
+                is_half_back = any(path.parent != copy for path in databases.values())
+                is_complete = all(kind in files for kind in KINDS if (copy / kind).exists())
+                if is_complete and (is_half_back or _fingerprint(copy) == folder):
+                    return databases
+    return {}
+
+
+def _read_marker(directory: Path) -> object:
+    marker = directory / RESCUE_MARKER_FILE
+    if not marker.is_file() or marker.stat().st_size > _MARKER_BYTES_MAX:
+        return None
+    return json.loads(marker.read_bytes())
+
+
+def _find(copy: Path, kind: str, fingerprint: object) -> Path:
+    """Find a marked database, which an interrupted start may have moved already. Raises `FileNotFoundError`."""
+    path = copy / kind if (copy / kind).exists() else copy.parent / kind
+    was_opened = (path / OWNER_FILE).exists()
+    if was_opened or fingerprint is None or _fingerprint(path / DATA_FILE) != fingerprint:
+        raise FileNotFoundError(path)
+    return path
+
+
+def is_marked(copy: Path) -> bool:
+    """Return whether this is the peer's only copy, and the marker vouches for it."""
+    return rescued_copies(copy.parent) == [copy] and bool(marked_databases(copy))
+
+
+def put_back_text(copy: Path) -> str:
+    """Advise the operator of a peer that has saved its deleted files in the folder `copy`."""
+    if is_marked(copy):
+        return f"The peer has saved its data in {copy}. Start the peer: it puts that copy back, or says why it may not"
+    return by_hand_text(copy)
+
+
+def by_hand_text(copy: Path) -> str:
+    """Advise the operator about a copy that no start puts back."""
+    return (
+        f"The peer has saved its data in {copy}. Unless the peer has run or was replaced since, move each folder from there "
+        f"into {copy.parent}, after renaming any that has its name. Otherwise move the copy out of that directory. Then "
+        "start the peer"
+    )

@@ -1,0 +1,221 @@
+"""Which rescued copies a start puts back, which it refuses, and what a crash in between leaves."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from shardkv.peer import rescue_marker
+from shardkv.peer.put_back import find_disk, put_back
+from shardkv.peer.rescue_marker import consume_marker, write_marker
+from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.storage import LOG_TABLES, write_hard
+from shardkv.raftlog.types import HardState, LogId
+from shardkv.store.engine import CannotOpen
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.rescue import copy_databases
+from shardkv.store.stamp import Stamp
+from shardkv.testing import check_crashes
+from shardkv.tools.inspect.read.directory import NotThere, environments
+from tests.support.waiting import until
+
+COPY = "rescued-20260102T030405Z"
+KINDS = ("log", "state")
+SAVED = HardState(term=5, vote=1, highest=LogId(5, 50))
+
+
+def make_disk(folder: Path, label: bytes, *, boot=3, incarnation=1, kinds=KINDS, **hard) -> None:
+    def fill(txn):
+        txn.put("meta", b"label", label)
+        txn.put("meta", b"boot", dumps(boot))
+        write_hard(txn, replace(SAVED, **hard))
+
+    for kind in kinds:
+        LmdbEngine.create(folder / kind, LOG_TABLES, Stamp(kind, b"c" * 16, 1, 0, incarnation), fill)
+
+
+def labels(databases) -> list[bytes]:
+    def label(path):
+        with closing(LmdbEngine.open_readonly(path, ["meta"], lock=False)) as engine, engine.read() as txn:
+            return txn.get("meta", b"label")
+
+    return [label(path) for path in databases]
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+@pytest.fixture
+def peer(tmp_path) -> Path:
+    """A directory with only a marked copy. The kernel's coarse clock has ticked since, as when a real peer has exited."""
+    make_disk(tmp_path / "peer" / COPY, b"saved")
+    write_marker(tmp_path / "peer" / COPY)
+    marked_ns, probe = (tmp_path / "peer/put-back").stat().st_ctime_ns, tmp_path / "probe"
+    until(lambda: probe.touch() or probe.stat().st_ctime_ns > marked_ns)
+    return tmp_path / "peer"
+
+
+def cut_off(peer: Path, kind: str) -> None:
+    make_disk(peer, b"old", boot=1)
+    os.truncate(peer / kind / "data.mdb", 5000)
+
+
+HARMLESS = {
+    "nothing": lambda peer: None,
+    "an empty folder": lambda peer: (peer / "log").mkdir(),
+    "the same log": lambda peer: make_disk(peer, b"old", kinds=["log"]),
+    "an archive": lambda peer: make_disk(peer, b"old", boot=1, term=2, vote=2, highest=LogId(2, 70)),
+    "the log before its vote": lambda peer: make_disk(peer, b"old", vote=None),
+    "a damaged state": lambda peer: cut_off(peer, "state"),
+    "earlier leftovers": lambda peer: (make_disk(peer, b"old"), shutil.copytree(peer / "log", peer / "log.leftover-1")),
+    "half of the copy": lambda peer: (peer / COPY / "log").rename(peer / "log"),
+}
+
+
+@pytest.mark.parametrize("there", HARMLESS)
+def test_a_marked_copy_is_the_disk_for_readers_and_for_the_start(peer, there):
+    HARMLESS[there](peer)
+    before = contents(peer)
+    assert labels(environments(peer).values()) == [b"saved"] * 2 and contents(peer) == before
+    assert COPY in put_back(peer) and put_back(peer) == ""
+    assert labels(peer / kind for kind in KINDS) == [b"saved"] * 2
+    assert sorted(contents(peer).values()) == sorted(before.values())
+
+
+def unpack(peer: Path) -> None:
+    archive = shutil.copytree(peer, peer.with_name("archive"))
+    shutil.rmtree(peer)  # the new files may well get the same inodes
+    shutil.copytree(archive, peer)
+
+
+def use_half_of_it(peer: Path) -> None:
+    LmdbEngine.open((peer / COPY / "state").rename(peer / "state"), LOG_TABLES, None).close()
+
+
+def overwrite(peer: Path) -> None:
+    make_disk(peer.with_name("other"), b"old", boot=1)
+    shutil.copy2(peer.with_name("other") / "log/data.mdb", peer / COPY / "log/data.mdb")
+
+
+DOUBTS = {
+    "unpacked": (unpack, "may be stale"),
+    "overwritten": (overwrite, "may be stale"),
+    "no marker": (consume_marker, "may be stale"),
+    "a torn marker": (lambda peer: os.truncate(peer / "put-back", 60), "may be stale"),
+    "a marker of another shape": (lambda peer: (peer / "put-back").write_text("[1]"), "may be stale"),
+    "away and back": (lambda peer: (peer / COPY).rename(peer / "away").rename(peer / COPY), "may be stale"),
+    "half of it was used": (use_half_of_it, "may be stale"),
+    "half of it is gone": (lambda peer: shutil.rmtree(peer / COPY / "log"), "may be stale"),
+    "two copies": (lambda peer: make_disk(peer / "rescued-20200101T000000Z", b"old"), "several copies"),
+    "a later start": (lambda peer: make_disk(peer, b"other", boot=4, term=4), "the copy lacks"),
+    "a later term": (lambda peer: make_disk(peer, b"other", boot=2, term=6), "the copy lacks"),
+    "another vote": (lambda peer: make_disk(peer, b"other", vote=2), "the copy lacks"),
+    "a later entry": (lambda peer: make_disk(peer, b"other", boot=2, highest=LogId(5, 51)), "the copy lacks"),
+    "a new disk's log": (lambda peer: make_disk(peer, b"other", incarnation=2, kinds=["log"]), "another disk"),
+    "a new disk's state": (lambda peer: make_disk(peer, b"other", incarnation=2, kinds=["state"]), "another disk"),
+    "an unreadable log": (lambda peer: cut_off(peer, "log"), "cannot be compared"),
+}
+
+
+@pytest.mark.parametrize("doubt", DOUBTS)
+def test_in_doubt_nothing_is_moved_or_read(peer, doubt):
+    happen, words = DOUBTS[doubt]
+    happen(peer)
+    before = contents(peer)
+    with pytest.raises(CannotOpen, match=f"{words}.*{COPY}"):
+        put_back(peer)
+    with pytest.raises(NotThere, match=words):
+        environments(peer)
+    assert contents(peer) == before
+
+
+def test_readers_go_past_a_copy_that_the_log_has_outgrown(peer):
+    make_disk(peer, b"newer", boot=4)
+    assert labels(environments(peer).values()) == [b"newer"] * 2
+    with pytest.raises(CannotOpen, match=f"is newer .*: move .*{COPY} out of"):
+        put_back(peer)
+
+
+def test_a_server_without_a_log_replaces_no_data_file(tmp_path):
+    make_disk(tmp_path / COPY, b"saved", kinds=["state"])
+    write_marker(tmp_path / COPY)
+    make_disk(tmp_path, b"other", kinds=["state"])
+    with pytest.raises(CannotOpen, match="without a log"):
+        put_back(tmp_path)
+
+
+def test_an_open_database_is_not_moved_even_without_its_lock_file(peer):
+    make_disk(peer, b"old")
+    with closing(LmdbEngine.open(peer / "state", LOG_TABLES, None)):
+        (peer / "state/owner.lock").unlink()
+        with pytest.raises(CannotOpen, match="state is in use"):
+            put_back(peer)
+    assert labels(peer / kind for kind in KINDS) == [b"old"] * 2
+
+
+def test_a_link_to_another_disk_is_not_replaced(peer):
+    (peer / "log").symlink_to(peer.with_name("not mounted"))
+    with pytest.raises(CannotOpen, match="a link or a mount point"):
+        put_back(peer)
+
+
+# --- power cuts ------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def fingerprints_by_content(monkeypatch):
+    """Each state after a crash is built from new files, whereas a real disk keeps its inodes."""
+
+    def fingerprint(path):
+        if path.is_dir():
+            return " ".join(sorted(one.name for one in path.iterdir()))
+        return sha256(path.read_bytes()).hexdigest() if path.exists() else None
+
+    monkeypatch.setattr(rescue_marker, "_fingerprint", fingerprint)
+
+
+@pytest.mark.slow
+@pytest.mark.system
+@pytest.mark.usefixtures("fingerprints_by_content")
+def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path):
+    def setup():
+        make_disk(tmp_path, b"old", boot=1)
+        make_disk(tmp_path / COPY, b"saved")
+        write_marker(tmp_path / COPY)
+
+    def start():
+        put_back(tmp_path)
+        consume_marker(tmp_path)
+
+    def check(returned):
+        assert not returned or not ((tmp_path / "put-back").exists() or find_disk(tmp_path).copy)
+        assert labels(find_disk(tmp_path).databases.values()) == [b"saved"] * 2
+        start()
+        assert labels(tmp_path / kind for kind in KINDS) == [b"saved"] * 2
+        assert labels(tmp_path.glob("*.leftover-*")) == [b"old"] * 2
+
+    check_crashes(start, setup=setup, check=check, folder=tmp_path, kinds=["crash", "kill", "disk-full"])
+
+
+@pytest.mark.slow
+@pytest.mark.system
+@pytest.mark.usefixtures("fingerprints_by_content")
+def test_a_power_cut_during_a_rescue_leaves_no_copy_or_a_whole_one(tmp_path):
+    def rescue():
+        engines = [LmdbEngine.open_readonly(tmp_path / "moved" / kind, LOG_TABLES, lock=False) for kind in KINDS]
+        copy_databases(engines, tmp_path / "unfinished", tmp_path / COPY)
+        write_marker(tmp_path / COPY)
+
+    def check(returned):
+        assert not returned or find_disk(tmp_path).copy
+        if (tmp_path / COPY).exists():
+            assert labels(tmp_path / COPY / kind for kind in KINDS) == [b"saved"] * 2
+
+    check_crashes(rescue, setup=lambda: make_disk(tmp_path / "moved", b"saved"), check=check, folder=tmp_path)
