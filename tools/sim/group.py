@@ -52,7 +52,7 @@ from shardkv.tools.common.cuts import Hosts
 from shardkv.tools.harness.crash_points import STOPPED
 from shardkv.tools.sim.client import CommandServer, GroupClient
 from shardkv.tools.sim.disk import SimWriter
-from shardkv.tools.sim.hardware import SimHardware, empty_state
+from shardkv.tools.sim.hardware import SimHardware, empty_state, put_back
 from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.node import SimNode
@@ -307,6 +307,7 @@ class SimGroup:
         world, name = self._world, self.names[peer]
         host = world._host(name)
         host._crash_peer, host._start_peer = partial(self._host_ends, peer), partial(self._host_starts, peer)
+        put_back(world, name)
         log_disk, fresh = world._disk(name, "log", LOG_TABLES)
         if fresh and name in self._made and not new:
             raise CannotOpen(f"{name} was made before and its directory is empty: it may not vote")

@@ -11,6 +11,7 @@ from typing import Any
 from shardkv.peer.disk import PeerDisk, PeerEngine, with_state
 from shardkv.peer.hardware import Hardware, OnStarted, no_audit
 from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.put_back import Promises
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
@@ -20,7 +21,7 @@ from shardkv.raftlog.recovery import ConfigAfter, recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables
 from shardkv.raftlog.types import InitialState
-from shardkv.store.engine import StoreError, Writer
+from shardkv.store.engine import CannotOpen, StoreError, Writer
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
 from shardkv.tools.audit.restart import begin_audit
@@ -57,6 +58,23 @@ class _SimDatabases(OpenDatabases):
             raise StoreError("the disk has no space for the copy")
         self._disks.update({(self._host, f"rescued/{kind}"): disk.copy() for kind, disk in self._opened.items()})
         return self.directory / "rescued"
+
+
+def put_back(world: SimWorld, host: str) -> None:
+    """Put a host's rescued copy back, as a real start does (`shardkv.peer.put_back`). Raises `CannotOpen` if the log in its
+    place is newer. Simulated disks have no files, so the marker and the single renames are left to the power cut tests."""
+    disks = world._disks
+    if (saved := disks.get((host, "rescued/log"))) is None:
+        return
+    if (present := disks.get((host, "log"))) is not None and not _promises(saved).include(_promises(present)):
+        raise CannotOpen(f"the log/ of {host} has a start, a vote or an entry that its rescued copy lacks")
+    for kind in ("log", "state"):
+        disks[host, kind] = disks.pop((host, f"rescued/{kind}"))
+
+
+def _promises(log: MemoryDisk) -> Promises:
+    with MemoryEngine(log.copy()).read() as txn:
+        return Promises.read(txn)
 
 
 class SimHardware(Hardware):

@@ -18,7 +18,7 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     half_working more such groups: links are narrow or silent, a state/ is slow, or a peer is short of space
     everyday    a small cluster of its own: many keys expire, or many clients wait for a lock
     bad_moments a small cluster of its own: a cancel, a late controller or a snapshot comes at the worst moment
-    comebacks   a group of its own: a failed replacement whose old disk returns, and crashes while a peer heals
+    comebacks   a group of its own: an old disk returns, voters crash while a peer heals, or files are deleted
     member_race a group of its own: two operators overlap, interrupt and repeat `peer add` and `peer remove`
     live_move   two groups of its own: a shard of many pages moves under writes, while leaders and controllers crash
     two_operators a small cluster of its own: two operators recover, add and remove a group at once

@@ -11,10 +11,12 @@ import trio
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.types import Mode
+from shardkv.store.engine import StoreError
 from shardkv.tools.common.cuts import between
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.world import SimWorld, sub_rng
 from shardkv.tools.swarm.half_working import Drill, Stage, play_on_a_stage
+from shardkv.tools.swarm.operations import has_operations
 from shardkv.tools.swarm.shape import Shape
 
 FIRST_GID = 197
@@ -85,9 +87,51 @@ async def _crash_while_healing(stage: Stage) -> None:
         await stage.kv.get("small")
 
 
+async def _deleted_files(stage: Stage) -> None:
+    """Check that no write is lost if files of running peers are deleted, or replaced by old ones, while a client writes.
+
+    It may hit the whole group. Each peer must rescue its files and exit, and its next start must put them back.
+    """
+    group, rng, disks = stage.group, stage.rng, stage.world._disks
+    await stage.roles()
+    archive = {place: disk.copy() for place, disk in disks.items() if place[0] in group.names.values()}
+    victims = rng.sample(sorted(group.names), rng.randint(1, len(group.names)))
+    keys = [f"key/{number:02}" for number in range(20)]
+
+    async def write() -> None:
+        for key in keys:
+            await stage.kv.put(key, b"")
+            await trio.sleep(0.1)
+
+    async def hit_and_supervise(peer: int) -> None:
+        await trio.sleep(rng.uniform(0.2, 1.0))
+        for kind in rng.choice((["log"], ["state"], ["log", "state"])):
+            place = group.names[peer], kind
+            if rng.random() < 0.5:
+                del disks[place]
+            else:
+                disks[place] = archive[place]
+        await stage.world._until(lambda: peer not in group.peers, 0.05)
+        group._died[:] = [(who, why) for who, why in group._died if who != peer or not isinstance(why, StoreError)]
+        await trio.sleep(rng.uniform(0.0, 1.0))
+        group.start(peer)
+
+    async with stage.within(40, "a majority has not served after files were deleted"):
+        async with trio.open_nursery() as nursery:
+            for peer in victims:
+                nursery.start_soon(hit_and_supervise, peer)
+            await write()
+        spared = sorted(group.names.keys() - victims)
+        for peer in spared[: len(group.names) // 2]:  # so that the answer depends on the rescued disks
+            group.crash(peer)
+        stored = [row.key.decode() async for row in stage.kv.scan(prefix="key/")]
+    assert stored == keys, f"acknowledged writes are lost after a rescue: {sorted({*keys} - {*stored})}"
+
+
 DRILLS: dict[str, Drill] = {
     "voters crash while a peer heals": _crash_while_healing,
     "the old disk returns after a failed replacement": _failed_replacement,
+    "files of running peers are deleted": _deleted_files,
 }
 SHARE = 0.5
 """A simulation includes each drill that is possible in it with this probability."""
@@ -97,11 +141,19 @@ def comebacks_of(shape: Shape) -> list[str]:
     """Choose the scripted fault scenarios with which one random simulation ends, and return their names (keys of `DRILLS`).
     In each scenario a crashed peer comes back at an awkward moment.
 
-    `shape` holds the simulation's settings, and its seed decides the choice. The scenario with a replaced disk is chosen
-    only if the simulation uses TCP, because only then do peers check which disk a message comes from.
+    `shape` holds the simulation's settings, and its seed decides the choice.
     """
-    possible = [what for what, drill in DRILLS.items() if shape.tcp or drill is not _failed_replacement]
-    return [what for what in possible if sub_rng(shape.seed, "trait", what).random() < SHARE]
+
+    def is_chosen(what: str) -> bool:
+        if DRILLS[what] is not _crash_while_healing and not shape.tcp:
+            return False  # only real peers check which disk a message comes from, and watch their files
+        if DRILLS[what] is _deleted_files:
+            return not has_operations(
+                shape
+            )  # that phase comes later, and its regression seeds would take another course
+        return sub_rng(shape.seed, "trait", what).random() < SHARE
+
+    return list(filter(is_chosen, DRILLS))
 
 
 async def play_comeback(world: SimWorld, what: str) -> None:

@@ -420,7 +420,6 @@ def test_a_peer_whose_disks_are_deleted_is_rescuing_until_it_has_a_copy() -> Non
         state.capacity_bytes = capacity
         await trio.sleep(3)
         assert 0 not in group.peers and "files of log/ were deleted" in str(group._died.pop()[1])
-        disks.update({(name, kind): disks.pop((name, f"rescued/{kind}")) for kind in ("log", "state")})
         group.start(0)
         group.crash(1)
         assert await read(cluster) == b"kept"

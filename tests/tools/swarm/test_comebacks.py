@@ -7,16 +7,18 @@ import pytest
 
 from shardkv.raftlog import leadership
 from shardkv.raftlog.net import tcp_server
+from shardkv.store.engine import CannotOpen
+from shardkv.tools.sim import hardware
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.comebacks import DRILLS, comebacks_of, play_comeback
 from shardkv.tools.swarm.half_working import ProgressBroken
 from shardkv.tools.swarm.shape import draw
 
-HEALING, REPLACEMENT = DRILLS
+HEALING, REPLACEMENT, DELETION = DRILLS
 
 
 def play(what, seed=4):  # which draws three peers: of five, a third peer would take over
-    simulate(partial(play_comeback, what=what), seed=seed, tcp=what == REPLACEMENT, limit_s=120)
+    simulate(partial(play_comeback, what=what), seed=seed, tcp=what != HEALING, limit_s=120)
 
 
 def no_commit_when_a_peer_counts_again(monkeypatch):
@@ -37,6 +39,26 @@ def no_requests_from_the_old_disk(monkeypatch):
 def test_a_group_gets_through_each_drill_and_many_seeds_have_it(what):
     play(what)
     assert sum(what in comebacks_of(replace(draw(seed), tcp=True)) for seed in range(100)) >= 30
+
+
+@pytest.mark.slow
+def test_the_drill_notices_a_stale_rescued_copy(monkeypatch):
+    gone, copy, early = hardware._SimDatabases.gone, hardware._SimDatabases.copy, {}
+
+    def look_and_keep_a_copy(databases):
+        if not gone(databases):
+            early[databases] = {kind: disk.copy() for kind, disk in databases._opened.items()}
+        return gone(databases)
+
+    async def copy_as_of_the_last_look(databases):
+        databases._opened = early[databases]
+        return await copy(databases)
+
+    monkeypatch.setattr(hardware._SimDatabases, "gone", look_and_keep_a_copy)
+    monkeypatch.setattr(hardware._SimDatabases, "copy", copy_as_of_the_last_look)
+    with pytest.raises((AssertionError, CannotOpen, ExceptionGroup)) as caught:
+        play(DELETION)
+    assert "that its rescued copy lacks" in repr(caught.value)
 
 
 @pytest.mark.mostly_slow
