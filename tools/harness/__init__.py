@@ -17,6 +17,7 @@ What these use:
 
     callers          clients of the controllers that need no closing, or that ask only one controller
     crash_points     the named points at which a peer can crash, and the reasons why a peer is down
+    damage           chooses the record in which a bit is flipped
     progress         each peer's role and log positions, and which leader a majority follows
     shard_mover      moves shards during a workload, and checks the controllers' history
     snapshots        makes a group write a snapshot now
