@@ -165,9 +165,10 @@ def _finish_installation(log: Engine, applied: LogId) -> list[str]:
 
 
 def _read_intact_log(log: Engine, applied: LogId) -> InitialState:
-    """Call `read_initial_state`, and also raise for one bad copy of the hard state, so that a repair renews it."""
+    """Call `read_initial_state`, and also raise for damaged records that it can do without, so that they are repaired."""
     with log.read() as txn:
         initial = read_initial_state(txn, applied)
+        read_intent(txn)
         _, bad_copies = hard_copies(txn)
     if bad_copies:
         raise bad_copies[0]

@@ -120,6 +120,7 @@ REPAIRS = {
     "a recovering peer": (0, [hard(mode=Mode.RECOVERING, recover_to=LogId(5, 20)), BAD_8], 0, 7, LogId(5, 20), "8"),
     "an old copy": (0, [hard(mode=Mode.RECOVERING), BAD_8], 0, 7, ZERO, "record 8"),
     "a new peer": (0, [hard(mode=Mode.FORMING), BAD_8], 0, 7, None, "record 8"),
+    "a torn intent, not installed": (3, [TORN], 3, 10, None, "corrupt"),
     "a torn intent, installed": (0, [TORN, state_at(LogId(5, 10)), BAD_BOOT], 10, 10, None, "boot"),
     "an intent and no base, installed": (0, [INTENT, state_at(LogId(6, 20)), BAD_BASE], 20, 20, None, "corrupt"),
     "an intent and no base, not installed": (0, [INTENT, BAD_BASE], 6, 10, None, "corrupt"),
