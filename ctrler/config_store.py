@@ -31,11 +31,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import IntEnum
 from functools import lru_cache
-from typing import Any, NamedTuple, Protocol, assert_never
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, assert_never
 
 import trio
 
-from shardkv.client.api import Client
 from shardkv.client.session import get_result, result_of
 from shardkv.config import MAX_GID, MAX_NUM, ShardConfig
 from shardkv.ctrler.api import PastConfig
@@ -48,6 +47,9 @@ from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, OperationOutcome, ReplicatedStateMachine, Unknown
 from shardkv.replies import OK_FIELDS, Versioned, decode_reply, number_of
+
+if TYPE_CHECKING:  # a controller restarts faster without it
+    from shardkv.client.api import Client
 
 # --- the records -----------------------------------------------------------------------------------------------------
 

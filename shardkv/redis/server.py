@@ -30,6 +30,7 @@ from typing import Any
 
 import trio
 
+from shardkv.client import compare  # noqa: F401  # the client loads it late, when the package may have been upgraded
 from shardkv.client.api import Client, make_client
 from shardkv.client.router import Router
 from shardkv.codes import Code

@@ -73,6 +73,23 @@ def test_a_forked_peer_finds_our_modules_loaded(folder: Path) -> None:
     assert len(logs) == 3 and not [line for line in loaded if "shardkv" in line or "tomllib" in line]
 
 
+def loaded_by(module: str) -> set[str]:
+    command = [sys.executable, "-P", "-c", f"import sys, {module}; print(*sys.modules)"]
+    return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
+
+
+@pytest.mark.process
+def test_a_controller_loads_what_an_emergency_needs_but_no_client_of_keys() -> None:
+    modules = loaded_by("shardkv.ctrler.service")
+    assert modules >= {"shardkv.peer.rescue", "shardkv.store.rescue", "shardkv.peer.cut_entries", "shardkv.shell"}
+    assert not modules & {"shardkv.client.api", "shardkv.redis.server"}
+
+
+@pytest.mark.process
+def test_the_redis_port_loads_at_its_start_what_its_client_would_load_later() -> None:
+    assert "shardkv.client.compare" in loaded_by("shardkv.redis.server")
+
+
 def test_the_addresses_of_all_peers_cost_one_reading_of_the_manifest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
