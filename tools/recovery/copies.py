@@ -17,6 +17,7 @@ from typing import NamedTuple
 from shardkv.ctrler.rebuild import listed
 from shardkv.machine.shards import State, brought_by
 from shardkv.machine.versioned import HASH_MODULUS
+from shardkv.peer.cut_entries import cut_files, unused_text
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.storage import read_boot, read_clock, read_hard, read_time
@@ -133,8 +134,14 @@ def open_sources(stack: ExitStack, paths: Sequence[Path], cluster: Cluster, wall
 def newer_copies(
     given: Sequence[Path], folder: Path | None, cluster: Cluster, taken: Mapping[int, int]
 ) -> Iterator[str]:
-    """A warning for each directory of a lost group that was not given, and has a later copy of a shard, or cannot be read.
-    They are looked for in the cluster's `folder`, and beside the given ones. `taken` is `Plan.changes`."""
+    """Yield a warning for each place that may have later writes of a lost group than the recovery takes.
+
+    These are the entries that a repair has cut from a log, and the directories that were not given, if they have a later
+    copy of a shard or cannot be read. They are looked for in the cluster's `folder`, and beside the given ones. `taken` is
+    `Plan.changes`.
+    """
+    for path in dict.fromkeys(given):
+        yield from map(unused_text, cut_files(path))
     scope = scope_of([*([folder] if folder else []), *(path.absolute().parent for path in given)])
     seen = {path.resolve() for path in given}
     for place in (*scope.places, *scope.aside):
@@ -154,7 +161,9 @@ def newer_copies(
         except Unreadable as error:
             if is_ours:
                 yield f"{place} may have a newer copy, but it cannot be read: {error.why}"
-            continue
+            found = []
+        if is_ours:
+            yield from map(unused_text, cut_files(place))
         if newer := [shard for shard, changes in found if changes > max(taken.get(shard, changes), 0)]:
             option = command("", from_=place)
             yield f"{place} has a NEWER copy of {listed('shard', newer)}. To keep it, add `{option}`"

@@ -231,6 +231,7 @@ class SimGroup:
         for place in [place for place in self._world._disks if place[0] == self.names[peer]]:
             del self._world._disks[place]
         self._world._pasts.pop(self.names[peer], None)
+        self._world._cut_entries.pop(self.names[peer], None)
 
     async def _start_empty(self, peer: int, *, found: str = "", heal: bool = False) -> None:
         """In a world with TCP: lose the disks of a peer, and run it as `serve` without a file does. Returns when it has

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
+from shardkv.peer import cut_entries
 from shardkv.peer.disk import PeerDisk, PeerEngine, with_state
 from shardkv.peer.hardware import Hardware, OnStarted, no_audit
 from shardkv.peer.open_databases import OpenDatabases
@@ -20,7 +21,7 @@ from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.recovery import ConfigAfter, recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables
-from shardkv.raftlog.types import InitialState
+from shardkv.raftlog.types import Entry, InitialState
 from shardkv.store.engine import CannotOpen, StoreError, Writer
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
@@ -127,12 +128,19 @@ class SimHardware(Hardware):
 
         def opened(renewed: str) -> tuple[MemoryEngine, InitialState]:
             state = MemoryEngine(disks[name, "state"])
-            return state, recover(log, state, self.wall_ms(), renewed, config_after, alone)
+            return state, recover(log, state, self.wall_ms(), renewed, config_after, alone, self._save_cut)
 
         def renew() -> None:
             disks[name, "state"] = empty_state(machine)
 
         return PeerDisk(log, *with_state(log, directory, damage, opened, renew))
+
+    def _save_cut(self, entries: Sequence[Entry]) -> str:
+        """Do in memory what `save_cut_entries` does."""
+        saves = self._world._cut_entries.setdefault(self._host.name, [])
+        if saves[-1:] != [entries]:
+            saves.append(entries)
+        return f"{cut_entries.STEM}.{len(saves)}"
 
     def databases(self, settings: PeerSettings, disk: PeerDisk) -> OpenDatabases:
         """See `Hardware`."""

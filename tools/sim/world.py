@@ -6,7 +6,7 @@ so that one more draw does not change all others. Nothing that can reach a messa
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
 from typing import Any, TypeVar
@@ -15,6 +15,7 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.peer.settings import PAST_BYTES
+from shardkv.raftlog.types import Entry
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
 from shardkv.tools.audit.results import Results
@@ -59,6 +60,8 @@ class SimWorld:
         self.net.on_event = self._trace.add
         self._disk_conditions = disk
         self._disks: dict[tuple[str, str], MemoryDisk] = {}
+        self._cut_entries: dict[str, list[Sequence[Entry]]] = {}
+        """By host: what each repair has cut from its log (`shardkv.peer.cut_entries`)."""
         self._pasts: dict[str, MemoryFiles] = {}
         self._past_bytes = PAST_BYTES
         self._clocks: dict[str, Callable[[], float]] = {}

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from shardkv.peer.cut_entries import is_cut_file
 from shardkv.places import peer_directories, split_name
 from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines, maybe
@@ -145,6 +146,9 @@ def end_of_logs(paths: Iterable[Path]) -> int:
 
 def _end_of_log(place: Path) -> int:
     with suppress(Unreadable):  # the answer itself reports that
+        if is_cut_file(place):
+            rows = ask("cut_log", place, form="jsonl", tail=1, since_ms=1, raw=True)
+            return next((int(json.loads(row["text"])["time_ms"]) for row in rows), 0)
         for kept in (False, True):
             for block in log_lines(place, "jsonl", tail=1, since_ms=1, raw=True, kept=kept):
                 if block["text"]:

@@ -18,6 +18,7 @@ from functools import cached_property
 from itertools import groupby
 from pathlib import Path
 
+from shardkv.peer.cut_entries import cut_files, unused_text
 from shardkv.places import peer_name
 from shardkv.shard_copy import continues, first_count
 from shardkv.shell import command
@@ -127,11 +128,21 @@ class _Search:
         self.sides: dict[int, Disk] = {}
         self.sure: set[int] = set()
         self._choose_sides()
+        self.limits += [
+            unused_text(file) for disk in disks if self._may_miss_cut(disk) for file in cut_files(disk.place)
+        ]
         self.outlines: dict[Path, Outline] = {}
         self.past: set[Path] = set()
         """The disks whose history the side of their group continues."""
         self.twins: dict[Path, list[Disk]] = {}
         """For a disk that is replayed, those that need not be."""
+
+    def _may_miss_cut(self, disk: Disk) -> bool:
+        """Tell whether entries that a repair has cut from this log may be committed, and yet in no log at hand."""
+        if disk.owner is None or disk.facts is None:
+            return True
+        # Controllers store no keys. A refilled peer has all that was committed, and so has a majority of intact voters.
+        return disk.owner.gid != 0 and disk.facts.mode == "recovering" and disk.owner.gid not in self.sure
 
     def _at_home(self, disks: Sequence[Disk], scope: Scope) -> list[Disk]:
         """Of several directories of one peer, the first one with the peer's name is in use, however old it is. That is a

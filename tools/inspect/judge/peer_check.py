@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from shardkv.peer.cut_entries import cut_files
 from shardkv.peer.rescue_marker import is_marked, put_back_text
 from shardkv.places import log_file, peer_name, rescued_copy, split_name
 from shardkv.raftlog.types import REPAIRED, ZERO
@@ -27,6 +28,7 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
     """What `verify` has found in one directory, as one finding with its cause. `whole`: it is in a whole cluster."""
     place, found = str(disk.place), disk.damage
     yield from (Finding("note", "needs-snapshot", place, text) for text in disk.problems if text not in found)
+    yield from _cut_entries(disk)
     if disk.facts and disk.facts.past_damage:
         advice = "The peer does not need past/, and its group's other peers may have that history."
         yield Finding("note", "unreadable", str(disk.place / "past"), disk.facts.past_damage, advice=advice)
@@ -57,6 +59,18 @@ def _rescued(disk: Disk) -> Iterator[Finding]:
     else:
         text = f"{copy.name} was not read, and the peer does not start while that copy is there"
         yield Finding("note", "mixed", place, text, advice=advice)
+
+
+def _cut_entries(disk: Disk) -> Iterator[Finding]:
+    """Name each file in which a repair has saved entries."""
+    if disk.facts is not None and disk.facts.mode == "voter" and not disk.damage:
+        worth = "The peer has caught up with a leader since, and does not need the file."
+    else:
+        worth = "Keep the file until the peer has caught up: it may have the only copy of acknowledged writes."
+    for file in cut_files(disk.place):
+        text = f"{file.name} has entries that a repair cut off behind damage in the log, perhaps uncommitted"
+        advice = f"`{command('shardkv inspect log', file)}` shows them. {worth}"
+        yield Finding("note", "repaired", str(disk.place), text, advice=advice)
 
 
 def _gone(disk: Disk) -> list[str]:
