@@ -28,7 +28,7 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
     """What `verify` has found in one directory, as one finding with its cause. `whole`: it is in a whole cluster."""
     place, found = str(disk.place), disk.damage
     yield from (Finding("note", "needs-snapshot", place, text) for text in disk.problems if text not in found)
-    yield from _cut_entries(disk)
+    yield from _cut_entries(disk, group)
     if disk.facts and disk.facts.past_damage:
         advice = "The peer does not need past/, and its group's other peers may have that history."
         yield Finding("note", "unreadable", str(disk.place / "past"), disk.facts.past_damage, advice=advice)
@@ -61,7 +61,7 @@ def _rescued(disk: Disk) -> Iterator[Finding]:
         yield Finding("note", "mixed", place, text, advice=advice)
 
 
-def _cut_entries(disk: Disk) -> Iterator[Finding]:
+def _cut_entries(disk: Disk, group: Group | None) -> Iterator[Finding]:
     """Name each file in which a repair has saved entries."""
     if disk.facts is not None and disk.facts.mode == "voter" and not disk.damage:
         worth = "The peer has caught up with a leader since, and does not need the file."
@@ -70,7 +70,21 @@ def _cut_entries(disk: Disk) -> Iterator[Finding]:
     for file in cut_files(disk.place):
         text = f"{file.name} has entries that a repair cut off behind damage in the log, perhaps uncommitted"
         advice = f"`{command('shardkv inspect log', file)}` shows them. {worth}"
-        yield Finding("note", "repaired", str(disk.place), text, advice=advice)
+        if group is not None and _no_log_replaces_cut(disk, group):
+            yield Finding(
+                "unchecked", "repaired", str(disk.place), f"{text}. No log at hand reaches as far", advice=advice
+            )
+        else:
+            yield Finding("note", "repaired", str(disk.place), text, advice=advice)
+
+
+def _no_log_replaces_cut(disk: Disk, group: Group) -> bool:
+    """Tell whether the peer still lacks entries that may be committed, and that no log of its group has."""
+    if disk.facts is None or disk.facts.mode != "recovering":
+        return False
+    voters = [log for log in group.later if log.shape.counts and not group.learns(log.shape.peer)]
+    has_majority = 2 * len(voters) > group.size  # one of a majority has each committed entry
+    return not has_majority and all(log.shape.last < disk.facts.recover_to for log in group.later)
 
 
 def _gone(disk: Disk) -> list[str]:
