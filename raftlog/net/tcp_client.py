@@ -97,6 +97,8 @@ class _Link:
         self.scope = trio.CancelScope()
         self.failures = 0
         self.connected = False
+        self.refusal = ""
+        """What the last dial was told, if its secret was denied; otherwise ""."""
         self.silence = Silence()
         self.redials = 0
         """So many more failed dials go to `on_unreachable`."""
@@ -166,6 +168,10 @@ class TcpTransport:
         """Close the connection to a peer, and make no new one."""
         if (link := self._links.pop(peer, None)) is not None:
             link.scope.cancel()
+
+    def refusal(self) -> str:
+        """Say which peer denies this one's secret; "" if none does."""
+        return next((link.refusal for link in self._links.values() if link.refusal), "")
 
     def reaches(self, peer: int) -> bool:
         """Whether there is a connection to this peer."""
@@ -245,10 +251,13 @@ class TcpTransport:
             ips = await self._resolver.resolve(link.address[0])
             stream, welcome = await dial(link.address, replace(hello, signs=True), self._token, ips)
         except HandshakeRefused as refused:
-            self._troubles(f"peer {peer} at {where} refused this one: {refused}")
+            text = f"peer {peer} at {where} refused this one: {refused}"
+            self._troubles(text)
+            link.refusal = text if refused.answer is Answer.DENIED else ""
             link.redials = 0
             return False
         except OSError as error:
+            link.refusal = ""
             link.failures += 1
             if link.failures == UNREACHED_TOLD:
                 self._troubles(
@@ -262,6 +271,7 @@ class TcpTransport:
         if link.failures >= UNREACHED_TOLD:
             self._troubles(f"peer {peer} at {where} is reached again")
         link.failures, link.connected = 0, True
+        link.refusal = ""
         outbox.bytes_max = LINK_BYTES_MAX
         silence, is_silent = link.silence, False
 

@@ -26,7 +26,7 @@ from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.metrics import MetricsServer
 from shardkv.peer.open_files import REDIS_CONNECTIONS, allow_files
-from shardkv.peer.ports import access_of, authors_of, listen
+from shardkv.peer.ports import about_the_secret, access_of, authors_of, listen
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.rescue import rescue
@@ -166,9 +166,9 @@ class _Host:
             self._tokens = TokenWatch(self._access or Access({}), standing, settings.directory, self._port.check_tokens)
             replica.store_tokens = self._tokens.store_again
             if settings.gid:  # a group that was given up must not open its port
-                await tasks.start(self._tokens.run, replica.trouble)
+                await tasks.start(self._tokens.run, replica.call_trouble)
             else:
-                tasks.start_soon(self._tokens.run, replica.trouble)
+                tasks.start_soon(self._tokens.run, replica.call_trouble)
         if settings.metrics is not None:
             monitors = MetricsServer(self._admin.brief_status, self._records, replica.failed, replica.lag)
             await listen(tasks, "metrics", monitors.serve, settings.metrics)
@@ -196,8 +196,8 @@ class _Host:
         status: HostStatus = {}
         if self._tokens is not None:
             status["controllers_unheard_s"] = round(self._tokens.unheard_s(), 3)
-            if refusal := self._replica.to_controllers.refusal():
-                status["refusal"] = refusal
+            if refusal := self._replica.to_controllers.refusal() or self._replica.denied_by_group():
+                status["refusal"] = about_the_secret(refusal)
         if self._free_bytes is not None:
             status["free_bytes"] = self._free_bytes
         return status

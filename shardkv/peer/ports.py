@@ -10,6 +10,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.authors import OPERATOR, PEER
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
+from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN
 
 
 async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitable[None]], address: Address) -> Address:
@@ -25,6 +26,11 @@ async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitab
         why = getattr(error, "strerror", None) or error
         raise CannotListen(f"cannot listen on {address_text(address)}: {why} (the setting `{setting}`)") from error
     return bound
+
+
+def about_the_secret(text: str) -> str:
+    """Reword a refusal of one of the peer's own calls. The server advises a client, but a peer's token is its secret."""
+    return text.replace(UNKNOWN_TOKEN, "the two peers have different cluster secrets (`secret`, or --secret-file)")
 
 
 def _verifiers(secret: Token) -> list[bytes]:

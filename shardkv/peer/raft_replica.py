@@ -223,7 +223,7 @@ class RaftReplica(Replica):
             rng,
             settings.secret,
         )
-        transport.on_trouble, transport.address = self.trouble, self.book.peers[settings.peer]
+        transport.on_trouble, transport.address = self.call_trouble, self.book.peers[settings.peer]
         return transport
 
     def _recovered_event(self, initial: InitialState) -> Event:
@@ -282,6 +282,10 @@ class RaftReplica(Replica):
         """See `Replica`."""
         state, first = self.node.core.state, self.settings.lowest_incarnation(sender.id)
         return incarnations.refusal(state.committed_membership, state.membership, sender, request=request, first=first)
+
+    def denied_by_group(self) -> str:
+        """See `Replica`."""
+        return self._transport.refusal() if self.node.core.state.leader is None else ""
 
     def members(self) -> GroupMembers:
         """See `Replica`."""
@@ -518,8 +522,10 @@ async def run_replicas(
     make: Callable[..., Replica], run: Callable[[Replica], Awaitable[None]], first: Replica | None = None
 ) -> None:
     """Run one replica after another in this process, as long as each ends for a reason that the next one repairs: state/
-    is damaged, or a file must be shrunk. `make` takes the keywords of `RaftReplica`. Raises `StoreError` if state/ is
-    damaged again and again, or if the replica has seen a fork. `first` is one that `make` has made already."""
+    is damaged, a file must be shrunk, or a lock file is lost. `make` takes the keywords of `RaftReplica`.
+
+    Raises `StoreError` if state/ is damaged again and again, or if the replica has seen a fork. `first` is one that
+    `make` has made already."""
     begun = [trio.current_time()]
     replica = first or make()
     await run(replica)

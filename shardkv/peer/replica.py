@@ -32,6 +32,7 @@ from shardkv.peer.disk import PeerEngine, PeerWriter
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.output import wait_for_output
+from shardkv.peer.ports import about_the_secret
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.peer.tokens import FILE as TOKENS_FILE
@@ -126,6 +127,10 @@ class Replica(ABC):
         """Report that something is wrong. The peer keeps running."""
         self.on_event({"event": "trouble", "text": text})
 
+    def call_trouble(self, text: str) -> None:
+        """Report that something is wrong with the calls that this peer makes."""
+        self.trouble(about_the_secret(text))
+
     def failed(self, text: str, error: BaseException) -> None:
         """Report that a request has failed (`shardkv.failures.Log`), but not each time that it is sent again."""
         self._failures(text)
@@ -195,6 +200,10 @@ class Replica(ABC):
     def refusal(self, sender: Sender, request: bool) -> str:
         """Return why the requests or the replies of another peer are not taken; "" if they are."""
         return "this server has no peers"
+
+    def denied_by_group(self) -> str:
+        """Say which member denies this peer's secret, if the peer has no leader; otherwise ""."""
+        return ""
 
     def members(self) -> GroupMembers | None:
         """The members of its group."""

@@ -179,7 +179,7 @@ class HostStatus(TypedDict, total=False):
     controllers_unheard_s: float
     """Since the controllers last told it the tokens, or since its start."""
     refusal: str
-    """Only while its calls to the controllers are refused: why."""
+    """Only while its calls to the controllers are refused, or its group denies its secret: why."""
     free_bytes: int
     """How much its databases can still grow, on the disk and in their maps."""
 

@@ -210,7 +210,7 @@ def _warnings(row: PeerRow) -> Iterator[str]:
     if denied := row["denied"]:
         yield denied
     if "refusal" in row:
-        yield f"it and a controller refuse each other, compare their `secret`, `cert` and `ca`: {row['refusal']}"
+        yield f"it and another peer refuse each other, compare their `secret`, `cert` and `ca`: {row['refusal']}"
     if "role" in row and (certificate := row["port"]["certificate"]):
         left_s = certificate["expires_s"] - time.time()
         if left_s < WARN_DAYS * 86400:
