@@ -19,8 +19,6 @@ from shardkv.tools.pytest_plugin.options import seeds_to_run
 REMARKS = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
 comes back from other processes, as with xdist."""
-SWEEP_REMARKS = "_shardkv_sweep_remarks"
-"""The attribute of a test that keeps the first faults on disks from the unreported runs of its sweep."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -41,17 +39,29 @@ def pytest_itemcollected(item: Any) -> None:
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
     """Put the remarks about a test's cluster into its report."""
     outcome = yield
-    state = state_if_any(item)
-    if call.when != "call" or outcome.excinfo is not None or state is None or state.factory is None:
+    if outcome.excinfo is not None or (state := state_if_any(item)) is None:
         return
     report = outcome.get_result()
-    on_disks = [] if report.failed else state.factory._faults_on_disks  # the report of a failure has them already
-    if state.reported:
-        of_sweep = vars(item).pop(SWEEP_REMARKS, [])
-        if remarks := [*state.factory._faults.remarks, *(on_disks or of_sweep)]:
+    if call.when == "teardown":
+        state.remarks.clear()  # they keep whole worlds in memory
+    elif call.when == "call":
+        remarks = [remark for find in state.remarks for remark in find()]
+        if not report.failed:  # the report of a failure has them already
+            remarks += _faults_on_disks(item)
+        if remarks:
             setattr(report, REMARKS, remarks)
-    elif on_disks and state.cluster_run is not None and (crash := state.cluster_run.crash) is not None:
-        vars(item).setdefault(SWEEP_REMARKS, [f"after the sweep's crash {crash}, {fault}" for fault in on_disks])
+
+
+def _faults_on_disks(item: pytest.Item) -> list[str]:
+    """Return the faults on the disks of this run, or else the first ones that the test's sweep has met."""
+    state = state_of(item)
+    faults = [] if state.factory is None else state.factory._faults_on_disks
+    if state.reported:
+        of_sweep, state.swept_faults = state.swept_faults, []
+        return faults or of_sweep
+    if not state.swept_faults and state.cluster_run is not None and (crash := state.cluster_run.crash) is not None:
+        state.swept_faults = [f"after the sweep's crash {crash}, {fault}" for fault in faults]
+    return faults
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

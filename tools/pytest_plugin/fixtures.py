@@ -51,6 +51,7 @@ def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[S
     simulation = Simulation(shardkv_seed, limit_of(item))
     state_of(item).notes.append(lambda: [*simulation._story(), reproduce(item, shardkv_seed)])
     state_of(item).audits.append(lambda: simulation._audit)
+    state_of(item).remarks.append(lambda: _remarks_in(simulation._world))
     yield simulation
 
 
@@ -70,6 +71,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
         made.append(cluster)
         state_of(request.node).notes.append(cluster._report)
         state_of(request.node).audits.append(cluster._audit.results)
+        state_of(request.node).remarks.append(cluster._faults.remarks.copy)
         return cluster
 
     yield make
@@ -95,6 +97,7 @@ def shardkv_both(
     factory = state.factory = ClusterFactory()
     factory._folder = tmp_path_factory.mktemp(f"{half_of(item).kind}-cluster-")  # `tmp_path` may go with its test
     state.notes.append(factory._report)
+    state.remarks.append(factory._faults.remarks.copy)
     if half_of(item).kind == "real":
         state.audits.append(lambda: _real_restarts(factory))
         yield factory
@@ -116,6 +119,7 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     item = request.node
     with closing(_new_world(item, shardkv_seed)) as made:
         state_of(item).notes.append(lambda: [*_peers_down(made), *made.report(), reproduce(item, shardkv_seed)])
+        state_of(item).remarks.append(lambda: _remarks_in(made._guest))
         yield made
         for text in made.net._blocked.leaks.values():
             warnings.warn(text, stacklevel=1)
@@ -140,6 +144,11 @@ def _new_world(item: pytest.Item, seed: int) -> World:
     if state.play is not None:
         made._attach(state.play)
     return made
+
+
+def _remarks_in(cluster_world: Any) -> list[str]:
+    """Return the remarks about a simulated cluster, if the test has started one."""
+    return [] if cluster_world is None else list(cluster_world._faults.remarks)
 
 
 def _peers_down(world: World) -> list[str]:

@@ -53,6 +53,8 @@ class State:
     """Functions that give the audited restarts of each of its clusters, or None if that was not started."""
     restarts: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The restarts of all its plays, counted by how far they were audited, and why not further."""
+    remarks: list[Callable[[], list[str]]] = field(default_factory=list)
+    """Functions that give the remarks about each of its clusters, for pytest's summary."""
     world: World | None = None
     """Its simulated network, when it has been made."""
     factory: ClusterFactory | None = None
@@ -64,6 +66,8 @@ class State:
     cluster_run: Run | None = None
     """Where its cluster is to crash, if it has the marker `sim_cluster_sweep`."""
     verdict: Verdict | None = None
+    swept_faults: list[str] = field(default_factory=list)
+    """The first faults on disks that an unreported play of its sweep has left."""
     reported: bool = True
     """False in the plays of a sweep but the last."""
 

@@ -105,6 +105,26 @@ def test_disks_that_cannot_be_judged_are_a_remark():
     assert disk_faults(no_space, []) == ["the disks could not be judged: OSError('full')"]
 
 
+OTHER_FIXTURES = """
+from shardkv.testing import start_cluster
+
+async def test_world(world):
+    async with (await start_cluster(world, **ONE)).workload(): pass
+
+def test_sim(shardkv_sim): shardkv_sim(test_world)
+
+async def test_real(shardkv_cluster):
+    async with shardkv_cluster(**ONE) as cluster, cluster.workload(): pass
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_the_other_fixtures_show_their_remarks_too(tmp_path):
+    said = suite(tmp_path, HEAD + OTHER_FIXTURES, "-o", "trio_mode=true", others=True)
+    assert re.findall(r"::test_(\w+): .* only after its block", said) == ["real", "sim", "world"], said
+
+
 TIMEOUT = """
 async def test_it(shardkv_both):
     async with shardkv_both(**ONE) as cluster:
