@@ -13,7 +13,7 @@ import inspect
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from itertools import zip_longest
 from pathlib import Path
@@ -131,7 +131,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         return None
     world: Any = pyfuncitem.funcargs["world"]
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
-    world.run(_with_fixtures, pyfuncitem.obj, arguments)
+    world.run(_with_fixtures, world, pyfuncitem.obj, arguments)
     return True
 
 
@@ -154,11 +154,39 @@ def _remarks(item: pytest.Function) -> Iterator[str]:
             yield f"the random faults {', '.join(idle)} have met no connection"
     if _backend_in(item.funcargs or {}) == "asyncio" and not _has_asyncio_host(item):
         yield f"`anyio_backend` says asyncio, but {ON_TRIO}"
+    yield from _remarks_on_fixtures(item)
+
+
+def _remarks_on_fixtures(item: pytest.Function) -> Iterator[str]:
+    """Name the fixtures that have had no effect on the test's world."""
+    import trio
+
+    outside = "runs outside of the world, on the real network and clock"
+    values = item.funcargs or {}
+    used = set(_needed_by(values.get(name) for name in item._fixtureinfo.argnames))
     for name, found in item._fixtureinfo.name2fixturedefs.items():
-        func = found[-1].func
-        is_async = inspect.iscoroutinefunction(inner := inspect.unwrap(func)) or inspect.isasyncgenfunction(inner)
-        if is_async and getattr(func, "_force_asyncio_fixture", False):
-            yield f"the fixture `{name}` of pytest-asyncio runs outside of the world, on the real network and clock"
+        func, value = found[-1].func, values.get(name)
+        if isinstance(value, _Later):
+            if value not in used:
+                yield f"the fixture `{name}` has not run: in a world, an async fixture must be an argument of the test"
+        elif isinstance(value, trio.abc.Clock):
+            yield f"the world ignores the clock `{name}`: it has its own virtual time, which `trio.sleep` advances"
+        elif _is_async(inspect.unwrap(func)) and getattr(func, "_force_asyncio_fixture", False):
+            yield f"the fixture `{name}` of pytest-asyncio {outside}"
+        elif _is_async(func) and "anyio_backend" in item.fixturenames:
+            yield f"the fixture `{name}` of anyio {outside}"
+
+
+def _needed_by(values: Iterable[object]) -> Iterator[_Later]:
+    """Yield the fixtures that the world makes to get these values."""
+    for value in values:
+        if isinstance(value, _Later):
+            yield value
+            yield from _needed_by(value.arguments.values())
+
+
+def _is_async(func: object) -> bool:
+    return inspect.iscoroutinefunction(func) or inspect.isasyncgenfunction(func)
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -203,7 +231,10 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
-    """Forget the world of a test when all is over: it takes memory."""
+    """Note a test's fixtures before anyio wraps them. Forget its world when all is over: it takes memory."""
+    if isinstance(item, pytest.Function) and runs_in_world(item):
+        fixtures = (fixture for found in item._fixtureinfo.name2fixturedefs.values() for fixture in found)
+        vars(item)["_shardkv_fixtures"] = {fixture: (fixture.func, fixture.argnames) for fixture in fixtures}
     yield
     if (state := state_if_any(item)) is not None:
         state.world = state.play = state.cluster_run = None
@@ -268,16 +299,28 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> An
     """Keep a fixture for later if it is asynchronous, or needs one that is."""
     if not runs_in_world(request.node):
         return None
-    func = fixturedef.func
-    arguments = {name: request.getfixturevalue(name) for name in fixturedef.argnames}
+    func, names = _function_of(fixturedef, request)
+    arguments = {name: request.getfixturevalue(name) for name in names}
     if (fixturedef.argname, getattr(func, "__module__", "")) == ("nursery", "pytest_trio.plugin"):
         func, arguments = _nursery, {}
-    is_async = inspect.iscoroutinefunction(func) or inspect.isasyncgenfunction(func)
-    if not is_async and not any(isinstance(value, _Later) for value in arguments.values()):
+    if not _is_async(func) and not any(isinstance(value, _Later) for value in arguments.values()):
         return None
     later = _Later(func, arguments)
     fixturedef.cached_result = (later, fixturedef.cache_key(request), None)
     return later
+
+
+def _function_of(fixturedef: pytest.FixtureDef[Any], request: Any) -> tuple[Callable[..., Any], Sequence[str]]:
+    """Return a fixture's function, and the names of its arguments.
+
+    anyio's plugin wraps async fixtures to run them in its own loop. On Trio that loop would keep the world from starting, so
+    the fixture is unwrapped.
+    """
+    current = fixturedef.func, fixturedef.argnames
+    is_wrapped = getattr(fixturedef.func, "__module__", "") == "anyio.pytest_plugin"
+    if is_wrapped and _backend_in({"anyio_backend": request.getfixturevalue("anyio_backend")}) == "trio":
+        return getattr(request.node, "_shardkv_fixtures", {}).get(fixturedef) or current
+    return current
 
 
 async def _nursery() -> AsyncIterator[Any]:
@@ -311,7 +354,7 @@ async def _torn_down(fixture: Any) -> AsyncIterator[Any]:
             raise failure
 
 
-async def _with_fixtures(test: Callable[..., Any], arguments: dict[str, Any]) -> None:
+async def _with_fixtures(world: World, test: Callable[..., Any], arguments: dict[str, Any]) -> None:
     """Make what was kept for later, run the test, and take the fixtures down."""
     __tracebackhide__ = True
     made: dict[_Later, Any] = {}
@@ -332,3 +375,4 @@ async def _with_fixtures(test: Callable[..., Any], arguments: dict[str, Any]) ->
 
     async with AsyncExitStack() as stack:
         await test(**{name: await value(argument) for name, argument in arguments.items()})
+        await world._let_hosts_react()  # before the fixtures take down what the hosts use

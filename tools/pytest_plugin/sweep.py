@@ -76,12 +76,11 @@ def _named_kinds(marker: Any) -> list[Any]:
 def _kinds_of(marker: Any) -> tuple[str, ...]:
     """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the kinds
     that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
-    from shardkv.tools.common.fault_names import kinds_in
-    from shardkv.tools.simnet.sweeps.play import KINDS
+    from shardkv.tools.simnet.sweeps.play import swept_kinds
 
     if not (named := _named_kinds(marker)) or not all(isinstance(kind, str) for kind in named):
         raise ValueError('`kinds` is a list of names, such as ["connections", "cancel"]')
-    kinds = kinds_in(named, KINDS)
+    kinds = swept_kinds(named)
     if marker.kwargs.get("recovery") and "crash" not in kinds:
         raise ValueError('`recovery=True` needs "crash" among the kinds')
     return kinds
@@ -103,14 +102,16 @@ def _swept(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> Verdict:
 
     state, points = state_of(item), given(item.config, "--sim-points")
     if points not in (None, "all"):
-        parts = [cut.split(":") for cut in points.split(",") if cut != "none"]
-        state.play = Play(marker.args, [Cut(int(number), loss) for number, loss in parts], kinds=kinds)
-        state.play.copies, state.play.alone = True, not parts
-        return Verdict(f"{'only ' + points if parts else 'no point'} was tried, as asked for")
+        cuts = [Cut.parse(cut) for cut in points.split(",") if cut != "none"]
+        state.play = Play(marker.args, cuts, kinds=kinds)
+        state.play.copies, state.play.alone = True, not cuts
+        return Verdict(f"{'only ' + points if cuts else 'no point'} was tried, as asked for")
     sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _named_kinds(marker)})
     if points == "all":
         sweep.most = sweep.most_failures = None
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
+    if given(item.config, "--sim-twice"):
+        sweep.remarks.append(f"{spelled(item.config, '--sim-twice')} compares only the run without a fault")
     failed: dict[Play, pytest.TestReport] = {}
     sweep.run(partial(_play_unreported, item, failed))
     verdict = Verdict(sweep.summary(), sweep.problem, causes=sweep.causes())

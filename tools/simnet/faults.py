@@ -155,7 +155,7 @@ def _break(kind: str, world: World, name: str, rng: Random) -> Callable[[], None
     """
     net = world.net
 
-    def at_a_packet(end: End, when: str) -> None:
+    def at_a_packet(end: End, when: str, is_arriving: bool) -> None:
         is_chosen = name in (end.host.name, end.far_host.name) and can_break_at_a_packet(end, kind)
         if is_chosen and rng.random() < AT_A_PACKET:
             stop_waiting()

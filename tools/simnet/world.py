@@ -43,7 +43,8 @@ from shardkv.tools.simnet.net.names import Names
 from shardkv.tools.simnet.net.socket_calls import SocketFactory
 from shardkv.tools.simnet.network import Network
 from shardkv.tools.simnet.report import PACKETS, Packet, picture
-from shardkv.tools.simnet.sweeps.cancellable import Cancellable
+from shardkv.tools.simnet.sweeps.cancellable import Cancellable, MarkedCalls
+from shardkv.tools.simnet.sweeps.packets import PacketPoints
 from shardkv.tools.simnet.sweeps.play import Play
 
 T = TypeVar("T")
@@ -55,6 +56,8 @@ GRACE_S = 60.0
 """How long the programs on hosts may take to stop when the test has ended. Then they are killed."""
 MOST_TURNS = 1_000_000
 """After so many turns of tasks in one moment, a world is ended."""
+REACTION_ROUNDS = 1000
+"""How many turns each task gets to react to a sweep's fault when the test has ended. A task that polls never rests."""
 COLLECT_EVERY = 5000
 """After so many events garbage is collected, and at no other time."""
 ALL_EVERY = 10 * COLLECT_EVERY
@@ -81,6 +84,17 @@ class _Clock(VirtualClock):
         self._turns += 1
         if self._turns == MOST_TURNS:
             self.on_standstill(task)
+
+    async def let_others_run(self, most_rounds: int) -> None:
+        """Yield until no other task can run, but at most so often. Time does not advance."""
+        quiet_rounds = 0
+        for _ in range(most_rounds):
+            before = self._turns
+            await trio.lowlevel.checkpoint()
+            was_alone = self._turns == before + 1
+            quiet_rounds = quiet_rounds + 1 if was_alone else 0
+            if quiet_rounds == 3:  # Trio shuffles each round, so a task can be due for two of them without a sign
+                return
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
@@ -140,6 +154,8 @@ class World:
         self._plan = plan
         self._sweep: Play | None = None
         """What counts the crash points, and crashes at one, while the test runs."""
+        self._marked: MarkedCalls | None = None
+        self._has_reacted = False
         self._trace = _Events()
         self._story: list[tuple[float, str]] = []
         """What happened to hosts and links, for people: (time, text)."""
@@ -296,7 +312,7 @@ class World:
         The sweep cancels the block at each step of its host, one step in each run, as if a deadline had passed there.
         The test goes on after the block, and `call.cancelled` is true. Without such a sweep, the block just runs.
         """
-        return Cancellable(self._sweep)
+        return Cancellable(self._marked)
 
     # --- running -------------------------------------------------------------------------------------------------------
 
@@ -305,7 +321,10 @@ class World:
         everything on the hosts is cancelled. What a program on a host raises ends the world, too."""
         __tracebackhide__ = True
         if trio.lowlevel.in_trio_run():
-            raise RuntimeError("a world has an event loop of its own: run it from a function without `async`")
+            raise RuntimeError(
+                "a world has an event loop of its own: run it from a function without `async`, "
+                "and without an async fixture of a wider scope, whose loop stays open"
+            )
         if self._ended_s is not None:
             raise RuntimeError("this world was run already: make a new one")
         found: list[T] = []
@@ -347,9 +366,21 @@ class World:
         """Be one run of a sweep. With crashes, it is strict: a crash that loses less than a real one would count as tried."""
         play.begin(self.seed, self._made)
         self._sweep = play
-        play.watch_network(self.net, self._simulation)
+        play.attach(self._simulation)
+        marked = MarkedCalls(play)
+        PacketPoints(play, self.net, self.net.hosts, marked).watch()
+        if "cancel" in play.kinds:
+            self._marked = marked
         if "crash" in play.kinds:
             self._disks.sweep, self.strict = play, True
+
+    async def _let_hosts_react(self) -> None:
+        """Let the hosts finish what a sweep's fault has begun, when the test has passed. Only the first call does that.
+
+        Both sides learn of a reset at once. If the test ends then, a cancellation would replace the server's exception."""
+        if self._sweep is not None and self._sweep.fault and not self._has_reacted:
+            self._has_reacted = True
+            await self._clock.let_others_run(REACTION_ROUNDS)
 
     def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Start a task of the world; if it does not run yet, as soon as it does."""
@@ -363,6 +394,8 @@ class World:
         tasks.watch()
         if self._sweep is not None:
             trio.lowlevel.add_instrument(self._sweep)
+        if self._marked is not None and self._marked.play.counts(is_fine=True):
+            trio.lowlevel.add_instrument(self._marked)
         trio.socket.set_custom_socket_factory(SocketFactory())
         trio.socket.set_custom_hostname_resolver(Names(self.net))
         async with trio.open_nursery() as clockwork:
@@ -375,6 +408,7 @@ class World:
                 HOST.set(self.here._system)
                 try:
                     found.append(await main())
+                    await self._let_hosts_react()
                 finally:
                     if self._sweep is not None:
                         self._sweep.end(self._disks)

@@ -173,7 +173,7 @@ async def one_request(world, seen):
 @pytest.mark.parametrize("kind", OF_CONNECTIONS)
 def test_a_sweep_tries_a_kind_before_and_after_each_packet(kind) -> None:
     sweep = swept(one_request, seen := [], hosts=["server"], kinds=[kind])
-    points = {"dns-error": 1, "silent-links": 5, "clogged-links": 4}.get(kind, 6)
+    points = {"reset": 7, "dns-error": 1, "silent-links": 5, "clogged-links": 4}.get(kind, 6)
     faults = f"{points} fault{'s' * (points > 1)} ({points} {kind})"
     assert sweep.summary() == f"{points} of {points} points of server, all {faults}"
     assert seen[0] == "ok"
@@ -182,7 +182,7 @@ def test_a_sweep_tries_a_kind_before_and_after_each_packet(kind) -> None:
 
 def test_a_sweep_mixes_crashes_with_other_kinds_within_its_limits() -> None:
     whole = swept(one_request, [], hosts=["server"], kinds=["crash", "reset"]).summary()
-    assert whole == "7 of 7 points of server, all 1 disk state and 6 faults (6 reset)"
+    assert whole == "8 of 8 points of server, all 1 disk state and 7 faults (7 reset)"
     assert "a sample of 3 faults" in swept(one_request, [], kinds=["connections"], runs=3).summary()
 
 

@@ -178,3 +178,62 @@ def test_sim_strict_makes_a_failure_of_a_warning(tmp_path: Path) -> None:
     assert "1 passed, 1 warning" in suite(tmp_path, KEEPS_STATE, "-W", "default")
     said = suite(tmp_path, KEEPS_STATE, "-W", "default", "--sim-strict")
     assert "1 failed" in said and "test_suite.NOTES" in said and "--sim-seed 1 --sim-strict" in said
+
+
+IGNORED = """
+import socket, pytest, trio
+
+@pytest.fixture
+def anyio_backend(): return "trio"
+
+@pytest.fixture
+async def prepared(world):
+    yield trio.current_time()
+
+@pytest.fixture
+async def derived(prepared): return prepared + 1
+
+@pytest.fixture
+async def returned(): pass
+
+@pytest.mark.usefixtures("prepared")
+async def test_only_named(world): pass
+
+async def test_used(world, derived): assert derived == 1
+
+async def test_used_with_anyio(world, anyio_backend, derived): assert derived == 1
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_outside(world, anyio_backend, returned): pass
+
+async def test_clock(world, mock_clock): pass
+
+class TestAutouse:
+    @pytest.fixture(autouse=True)
+    async def everywhere(self, anyio_backend):
+        yield
+
+    async def test_autouse(self, world): pass
+
+@pytest.fixture
+def real_socket():
+    near, far = socket.socketpair()
+    with near, far:
+        yield near
+
+async def test_real_socket(world, real_socket):
+    await trio.lowlevel.wait_readable(real_socket)
+"""
+
+
+@pytest.mark.slow
+def test_what_a_world_ignores_is_named(tmp_path) -> None:
+    said = suite(tmp_path, IGNORED, "--tb=short", others=True)
+    assert "1 failed, 6 passed" in said
+    assert "on a real socket or pipe, for which virtual time does not wait" in said
+    assert dict(re.findall(r"::(test_\w+)\S*: (the [^:,]*)", said)) == {
+        "test_only_named": "the fixture `prepared` has not run",
+        "test_autouse": "the fixture `everywhere` has not run",
+        "test_outside": "the fixture `returned` of anyio runs outside of the world",
+        "test_clock": "the world ignores the clock `mock_clock`",
+    }

@@ -18,6 +18,7 @@ from shardkv.tools.simnet.base.tasks import tree
 PLUMBING = ("trio", "asyncio", "outcome", "contextlib", SIMULATOR, "shardkv.tools.pytest_plugin")
 """Their lines tell nobody what a program does."""
 HEADING = "what the tasks were waiting for:"
+REAL_WAIT = ", on a real socket or pipe, for which virtual time does not wait: open the connection inside the world"
 
 Frames = list[tuple[FrameType, int]]
 
@@ -75,6 +76,8 @@ def place(task: Task) -> str:
     at = (own or [number for number, (frame, _) in enumerate(frames) if not _is_in(frame, PLUMBING)] or [0])[-1]
     (frame, line), called = frames[at], [frame.f_code.co_qualname for frame, _ in frames[at + 1 : at + 2]]
     what = "".join(", for its tasks" if name == "NurseryManager.__aexit__" else f", in {name}" for name in called)
+    if any(_is_in(inner, ("trio._core._io_epoll",)) for inner, _ in frames):
+        what += REAL_WAIT
     return f"{who}{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line}){what}"
 
 

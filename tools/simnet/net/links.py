@@ -42,7 +42,8 @@ class LinkConditions:
     duplicate: float = 0.0
     """The share of datagrams that arrive twice."""
     split: float = 0.1
-    """The share of TCP writes that arrive in two pieces. A reader has to cope with that on any network."""
+    """The share of TCP writes that arrive in two pieces. A reader has to cope with that on any network. With 0, a sweep
+    does not strike inside a write either."""
 
 
 LOOPBACK = LinkConditions(latency_s=(0.00001, 0.00003), split=0.0)
@@ -73,11 +74,15 @@ class Links:
         self._unreachable: set[str] = set()
         self._unresolvable: set[str] = set()
         """These are the names of the hosts for which a DNS lookup fails now."""
-        self._packet_watchers: list[Callable[[End, str], None]] = []
-        """These functions are called before and after each TCP packet arrives, with its sender. They may break the
-        connection."""
+        self._packet_watchers: list[Callable[[End, str, bool], None]] = []
+        """Called before and after each TCP packet arrives: with its sender, the moment in words, and whether a packet of
+        an open connection is about to arrive. They may break the connection."""
         self._fails_lookup: Callable[[Ports, Ports], bool] = lambda asker, target: False
         """A sweep sets this function, which decides whether one host's DNS lookup of another fails."""
+        self._before_accept: Callable[[End], None] = lambda client: None
+        """Set by a sweep, which may break a connection that has just entered a listener's queue."""
+        self._intercepts_data: Callable[[End], bool] | None = None
+        """Set by a sweep. Gets the sender of data that is about to arrive, and returns whether it has stalled that data."""
 
     # --- packets -----------------------------------------------------------------------------------------------------
 

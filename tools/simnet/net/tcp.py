@@ -160,9 +160,9 @@ class End(Waitable):
         """Return the host at the other side of the connection."""
         return self.net._addresses.get(self.remote[0], self.host)
 
-    def _tell_packet_watchers(self, when: str) -> None:
+    def _tell_packet_watchers(self, when: str, *, is_arriving: bool = False) -> None:
         for watcher in list(self.net._packet_watchers):
-            watcher(self, when)
+            watcher(self, when, is_arriving)
 
     # --- connecting ------------------------------------------------------------------------------------------------
 
@@ -206,6 +206,7 @@ class End(Waitable):
         peer.keep_alive()
         listener.queue.append(peer)
         listener.wake_reader()
+        net._before_accept(self)
         net._clock.later(back, self._answered)
 
     def _answered(self) -> None:
@@ -430,7 +431,8 @@ class End(Waitable):
         """The next packet reaches the other host, if nothing is in its way."""
         net, peer = self.net, self._other
         if net._packet_watchers and epoch == self._epoch and self._in_flight:
-            self._tell_packet_watchers(f"before {self._name_of(self._in_flight[0])} from {self.host.name} arrives")
+            when = f"before {self._name_of(self._in_flight[0])} from {self.host.name} arrives"
+            self._tell_packet_watchers(when, is_arriving=True)
         if epoch != self._epoch or not self._in_flight:
             return
         if lost or self._silenced or not peer.host.power.up or not net._reaches(self.host, peer.host):
@@ -441,7 +443,16 @@ class End(Waitable):
                 self._epoch += 1
                 self._wait_for_answer()
             return
-        packet = self._in_flight.popleft()
+        if net._intercepts_data is not None and self._next_is_readable_data() and net._intercepts_data(self):
+            return
+        self._deliver(self._in_flight.popleft())
+
+    def _next_is_readable_data(self) -> bool:
+        packet, peer = self._in_flight[0], self._other
+        return packet is not FIN and packet is not RESET and not peer.dead and not peer.closed
+
+    def _deliver(self, packet: bytes) -> None:
+        net, peer = self.net, self._other
         if peer.gone or (peer.dead and packet is not RESET):
             peer.answer_with_reset()
             return
@@ -501,6 +512,40 @@ class End(Waitable):
 
         self.net._clock.later(self.net._delay(self.host, other.host), arrives)
 
+    # --- faults inside a packet --------------------------------------------------------------------------------------
+
+    def first_parts(self) -> list[tuple[int, str]]:
+        """Return the parts of the next packet after which a sweep strikes, each as the end of a slice and in words.
+
+        One ends in a message's header, and one in its body."""
+        if not self.net._between(self.host, self._other.host).split:
+            return []
+        header, body = (1, "only the first byte"), (-1, "all but the last byte")
+        if self._tls:  # no part of a record can be read, and its size must not matter: see `TLS_BLOCK_BYTES`
+            return [body]
+        return [header, body][: len(self._in_flight[0]) - 1]
+
+    def stall_after(self, size: int) -> None:
+        """Deliver `[:size]` of the next packet now, and hold back all that follows until `send_stalled`."""
+        packet = self._in_flight[0]
+        self._in_flight[0] = packet[size:]
+        self._stalled = True
+        self._epoch += 1
+        if part := packet[:size]:
+            self._deliver(part)
+
+    def drop_stalled_data(self) -> None:
+        """Forget the data that is held back, as if the program had never written it."""
+        self.unread -= sum(len(packet) for packet in self._in_flight if packet is not FIN and packet is not RESET)
+        self._in_flight = deque(packet for packet in self._in_flight if packet is FIN or packet is RESET)
+
+    def send_stalled(self) -> None:
+        """Send the packets that are held back, if there are any."""
+        if self._stalled:
+            self._stalled = False
+            for packet in self._in_flight:
+                self._fly(packet)
+
     # --- what is not answered ----------------------------------------------------------------------------------------
 
     def _is_answered_by(self, target: Ports) -> bool:
@@ -530,9 +575,7 @@ class End(Waitable):
         size, self._read_meanwhile = self._read_meanwhile, 0
         self.was_read(size)
         if self._stalled:
-            self._stalled = False
-            for packet in self._in_flight:
-                self._fly(packet)
+            self.send_stalled()
         elif peer.dead:  # the data had arrived before that, but not its acknowledgement
             peer.answer_with_reset()
 

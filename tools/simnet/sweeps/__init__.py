@@ -1,6 +1,8 @@
-"""A fault at each point of a test: a crash, a broken connection or a cancellation. The caller makes a world for each run.
+"""A fault at each point of a test: a crash, a broken connection, a cancellation, a kill or a pause.
+The caller makes a world for each run.
 
 sweep        chooses the runs, and groups their failures
 play         one run: counts the points, and causes a fault at the chosen ones
 cancellable  the calls that a test marks, whose steps are points
+packets      the points on the network, and their faults
 """

@@ -3,18 +3,20 @@
 A point is a moment of `moments`, the arrival of a packet, a lookup, or a step during a marked call.
 The same seed leads there again, so it needs no name but its number. `Play` checks that it is the same way.
 The recovery from a crash has points of its own, which are numbered anew.
+
+*Fine* points lie between the others: inside a packet, before an accept, and between a task's wake-up and its step. They
+have numbers of their own and are tried last, so under a limit they displace no other point.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
-from shardkv.tools.common.fault_names import OF_CONNECTIONS
+from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
 from shardkv.tools.powercut.rules import ONE_SIDED
 from shardkv.tools.simnet.base.current import HOST
 from shardkv.tools.simnet.base.system import Simulation
@@ -28,15 +30,21 @@ from shardkv.tools.simnet.files.host_files import (
     RelativePaths,
 )
 from shardkv.tools.simnet.files.moments import AFTER_A_RUN, AFTER_A_SEND, AROUND_A_SYNC
-from shardkv.tools.simnet.net import breaking
-from shardkv.tools.simnet.net.links import Links
-from shardkv.tools.simnet.net.ports import Ports
-from shardkv.tools.simnet.net.tcp import End
 
-KINDS = ("crash", *OF_CONNECTIONS, "cancel")
-"""These are the kinds of fault that a sweep can try."""
+ALL = ("crash", *OF_CONNECTIONS, "cancel")
+"""The kinds that "all" stands for. A further one would fail tests that never asked for it."""
+ONLY_BY_NAME = ("kill", "pause")
+KINDS = (*ALL, *ONLY_BY_NAME)
+"""The kinds of fault that a sweep can try."""
+PAUSE_S = 65.0
+"""The length of a pause. It outlasts the usual timeouts, which go up to a minute."""
 OTHER_CUTS = "all combinations with the test's own power cuts"
 MOST_COPIES = 3
+
+
+def swept_kinds(named: Sequence[str]) -> tuple[str, ...]:
+    """Expand the groups among the kinds that a test has named. Raises `ValueError` for an unknown name."""
+    return tuple(kind for name in named for kind in (ALL if name == "all" else kinds_in([name], KINDS)))
 
 
 class Point(NamedTuple):
@@ -61,9 +69,21 @@ class Cut(NamedTuple):
     loss: str
     known: tuple[int, DiskState] | None = None
     """The shape of the disk there and the state of that name, if an earlier run has found them."""
+    is_fine: bool = False
+
+    @classmethod
+    def parse(cls, text: str) -> Cut:
+        """Read what `str` has written, such as "13:kept" or "f2:reset"."""
+        point, loss = text.split(":")
+        return cls(int(point.removeprefix("f")), loss, is_fine=point.startswith("f"))
+
+    @property
+    def point(self) -> str:
+        """The name of its point."""
+        return f"f{self.number}" if self.is_fine else str(self.number)
 
     def __str__(self) -> str:
-        return f"{self.number}:{self.loss}"
+        return f"{self.point}:{self.loss}"
 
 
 class Crash(NamedTuple):
@@ -97,16 +117,24 @@ class Play(trio.abc.Instrument):
         """No sweep follows. So the seed decides what the test's own power cuts leave."""
         self.owns_last_cut = False
         """The test makes the point after a program's last call itself."""
+        self.is_fine = any(cut.is_fine for cut in cuts)
+        """It strikes at a fine point, and so counts only those."""
         self.begin(0, [])
 
     def __str__(self) -> str:
         return ",".join(map(str, self.cuts))
+
+    def attach(self, world: Simulation) -> None:
+        """Take the time and the trace of each point from this world."""
+        self._world = world
 
     def begin(self, seed: int, made: list[str]) -> None:
         """A world with this seed runs it. `made` gets the names of the hosts that the test makes."""
         self.seed, self.made = seed, made
         self.found: list[Point] = []
         """The points since the last cut. After a cut, only those of that host up to its first send."""
+        self.fine: list[Point] = []
+        """The fine points, in a run without a cut."""
         self.struck: list[Point] = []
         self.states: DiskStates | None = None
         """All that its last cut could have left, if that is the one that loses everything."""
@@ -115,6 +143,8 @@ class Play(trio.abc.Instrument):
         """The swept hosts that have had a packet or a lookup. The point itself belongs to only one of two such hosts."""
         self.fault = ""
         """What has happened at its point, for people, unless that was a power cut."""
+        self.advice = ""
+        """What a reader should know about that fault, if the run fails."""
         self.gaps: set[str] = set()
         """What a sweep of this test does not try."""
         self.paused = False
@@ -128,7 +158,11 @@ class Play(trio.abc.Instrument):
         self.relative_paths = RelativePaths()
         self._due: Cut | None = None
         self._difference = self._no_state = ""
-        self._recovered = self._has_ended = False
+        self._recovered = self.has_ended = False
+        self.outlasts_pause = False
+        """The test still ran when the sweep's pause ended."""
+        self.marked_lines: dict[str, bool] = {}
+        """For each line that has begun a marked block: whether such a block has ever waited."""
 
     def sweeps(self, host: HostFiles) -> bool:
         """Whether this host is one of those that the sweep crashes."""
@@ -152,6 +186,8 @@ class Play(trio.abc.Instrument):
         Returns whether it is to crash there."""
         if what not in AROUND_A_SYNC:
             self._check_renames(host)
+        if self.is_fine:  # it still watches them, since that decides where an asyncio loop yields
+            return False
         if cut := self._count(host.name, where):
             self._due = cut
         elif self.struck and what == AFTER_A_SEND:
@@ -161,37 +197,42 @@ class Play(trio.abc.Instrument):
     def _count(self, host: str, where: str, kinds: tuple[str, ...] = ()) -> Cut | None:
         """Record that the run has reached a point on `host` at which these `kinds` of fault can be injected. Return the
         fault that this run is to inject there, or None."""
-        world, stage = self._world, len(self.struck)
-        self.found.append(point := Point(host, where, world.clock.now, world.trace.hexdigest(), kinds))
+        stage = len(self.struck)
+        self.found.append(point := self._point(host, where, kinds))
         number = len(self.found)
         if stage < len(self.expected) and point != (first := self.expected[stage][number - 1]):
             self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
         elif stage < len(self.cuts) and number == self.cuts[stage].number:
             cut = self.cuts[stage]
             if cut.loss not in kinds if kinds else cut.loss in KINDS:
-                self._no_state = f"Point {number} has no {cut.loss}: it is for {', '.join(kinds) or 'crashes'}."
+                self._no_state = f"Point {cut.point} has no {cut.loss}: it is for {', '.join(kinds) or 'crashes'}."
                 return None
             self.struck.append(point)
             self.found = []
-            world.note(f"the sweep is at {cut}")
+            self._world.note(f"the sweep is at {cut}")
             return cut
         return None
 
+    def _point(self, host: str, where: str, kinds: tuple[str, ...]) -> Point:
+        return Point(host, where, self._world.clock.now, self._world.trace.hexdigest(), kinds)
+
     # --- other faults than power cuts ----------------------------------------------------------------------------------
 
-    def watch_network(self, net: Links, world: Simulation) -> None:
-        """Attach this run of a sweep to the world's network. Its packets and DNS lookups become points for faults, as far
-        as `kinds` asks for those faults."""
-        self._world = world
-        if kinds := tuple(kind for kind in breaking.EFFECTS if kind in self.kinds):
-            net._packet_watchers.append(partial(self._at_a_packet, kinds))
-        if "dns-error" in self.kinds:
-            net._fails_lookup = self._at_a_lookup
+    def counts(self, *, is_fine: bool) -> bool:
+        """Return whether this run still looks for such points."""
+        if self.struck or self._difference or self.has_ended:
+            return False
+        return not self.cuts or is_fine == self.is_fine
 
-    def offer(self, host: str, where: str, kinds: tuple[str, ...]) -> str:
+    def offer(self, host: str, where: str, kinds: tuple[str, ...], *, is_fine: bool = False) -> str:
         """Tell the sweep that one of these `kinds` of fault could be injected now, on `host` at the place `where`. Return
         the kind that the caller must inject, or ""."""
-        if self.struck or self._difference or self._has_ended or (cut := self._count(host, where, kinds)) is None:
+        if not self.counts(is_fine=is_fine):
+            return ""
+        if is_fine and not self.cuts:
+            self.fine.append(self._point(host, where, kinds))
+            return ""
+        if (cut := self._count(host, where, kinds)) is None:
             return ""
         self._recovered = True
         return cut.loss
@@ -201,24 +242,6 @@ class Play(trio.abc.Instrument):
         self.fault = fault
         self._world.note(fault)
 
-    def _swept_one(self, *hosts: Ports) -> str:
-        names = [host.name for host in hosts if host.name in (self.hosts or self.made)]
-        self.active.update(names)
-        return names[0] if names else ""
-
-    def _at_a_packet(self, kinds: tuple[str, ...], end: End, when: str) -> None:
-        kinds = tuple(kind for kind in kinds if breaking.can_break_at_a_packet(end, kind))
-        host = self._swept_one(end.host, end.far_host) if kinds else ""
-        if host and (kind := self.offer(host, f" {when}", kinds)):
-            self.tell(f"{breaking.describe(end, kind)}, {when}")
-            breaking.break_connection(end, kind)
-
-    def _at_a_lookup(self, asker: Ports, target: Ports) -> bool:
-        host = self._swept_one(target, asker)
-        if fails := bool(host and self.offer(host, f" at a lookup of {target.name}", ("dns-error",))):
-            self.tell(f"a lookup of {target.name} by {asker.name} fails")
-        return fails
-
     # --- power cuts ----------------------------------------------------------------------------------------------------
 
     def _check_renames(self, host: HostFiles) -> None:
@@ -226,8 +249,10 @@ class Play(trio.abc.Instrument):
         if not self.cuts and host.disk is not None and host.disk.has_one_sided_rename:
             self.gaps.add(ONE_SIDED)
 
-    def numbers(self) -> list[int]:
+    def numbers(self, *, is_fine: bool = False) -> list[int]:
         """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
+        if is_fine:
+            return list(range(1, len(self.fine) + 1))
         last = {point.host: point for point in self.found if not point.kinds}
         return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
 
@@ -283,7 +308,10 @@ class Play(trio.abc.Instrument):
 
     def end(self, disks: Disks) -> None:
         """The test has ended."""
-        self.folder, self._has_ended = str(disks.folder), True
+        self.folder, self.has_ended = str(disks.folder), True
+        for line, has_waited in self.marked_lines.items():
+            if not has_waited and not self.cuts:
+                self.gaps.add(f"cancelling the work of the marked block at {line} (the block awaits nothing)")
         last = {point.host: point.where for point in self.found if not point.kinds}
         for host in filter(self.watches, () if self.cuts else disks.hosts.values()):
             self._check_renames(host)
@@ -297,7 +325,7 @@ class Play(trio.abc.Instrument):
         """Why it has not crashed where it was to. Empty if it has."""
         if (stage := len(self.struck)) == len(self.cuts) or self._no_state:
             return self._no_state
-        what = f"point {self.cuts[stage].number}{' of the recovery' if stage else ''}"
+        what = f"point {self.cuts[stage].point}{' of the recovery' if stage else ''}"
         if not self.expected:
             return f"There is no {what}: this run has {len(self.found)}."
         how = self._difference or f"It has ended after {len(self.found)} points."
@@ -309,12 +337,15 @@ class Play(trio.abc.Instrument):
 
     def size(self) -> tuple[int, ...]:
         """Of two failures, the smaller one is easier to understand."""
-        return len(self.crashes), sum(crash.lost_calls for crash in self.crashes), *(cut.number for cut in self.cuts)
+        lost_calls = sum(crash.lost_calls for crash in self.crashes)
+        return self.is_fine, len(self.crashes), lost_calls, *(cut.number for cut in self.cuts)
 
     def explanation(self) -> Iterator[str]:
         """Its fault, and its power cuts with the file calls before each."""
         if self.fault:
             yield self.fault
+        if self.advice:
+            yield self.advice
         for crash in self.crashes:
             yield f"{crash.title}. Its file calls until then:{'' if crash.calls else ' none'}"
             yield from (f"  {line}" for line in crash.calls)

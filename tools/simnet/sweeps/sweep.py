@@ -1,6 +1,7 @@
 """A fault at every point: a test runs once to find its points, and then again for each point and disk state or kind of fault.
 
 The points take turns, each with its next state. So if the runs are used up, all points have had their first states.
+The fine points get the runs that are left after that.
 """
 
 from __future__ import annotations
@@ -11,13 +12,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from shardkv.tools.common.fault_names import kinds_in
 from shardkv.tools.powercut.rules import TOO_MUCH
 from shardkv.tools.simnet.base.current import HostCrashed
 from shardkv.tools.simnet.base.own_code import is_installed, is_tool
 from shardkv.tools.simnet.base.seeds import sub_rng
 from shardkv.tools.simnet.disk.model import LOSSES
-from shardkv.tools.simnet.sweeps.play import KINDS, Cut, Play
+from shardkv.tools.simnet.sweeps.play import KINDS, ONLY_BY_NAME, PAUSE_S, Cut, Play, Point, swept_kinds
 
 MOST_POINTS = 500
 MOST_FAILURES = 20
@@ -86,6 +86,10 @@ class Cause(NamedTuple):
             yield f"  the same failure in {_some(self.others, 'more run')}"
 
 
+def _points_of(play: Play, is_fine: bool) -> list[Point]:
+    return play.fine if is_fine else play.found
+
+
 @dataclass(eq=False)
 class _Point:
     """The point with this number in the run `before`, and how far its states are tried."""
@@ -102,12 +106,12 @@ class _Point:
     skipped: bool = False
 
     @classmethod
-    def of(cls, before: Play, number: int) -> _Point:
+    def of(cls, before: Play, number: int, is_fine: bool) -> _Point:
         """Create the point numbered `number` of the run `before`, with the faults to try there. Neighbouring points begin
         with different kinds of fault, so that each kind is tried early."""
-        kinds = deque(before.found[number - 1].kinds)
+        kinds = deque(_points_of(before, is_fine)[number - 1].kinds)
         kinds.rotate(-number)
-        cuts = iter([Cut(number, kind) for kind in kinds or ["lost"]])
+        cuts = iter([Cut(number, kind, is_fine=is_fine) for kind in kinds or ["lost"]])
         return cls(before, number, next(cuts), cuts)
 
 
@@ -119,12 +123,12 @@ class _Stage:
     chosen: list[_Point] = field(default_factory=list)
     waiting: deque[_Point] = field(default_factory=deque)
 
-    def add(self, plays: Sequence[Play], most: int | None) -> None:
-        points = [(play, number) for play in plays for number in play.numbers()]
+    def add(self, plays: Sequence[Play], most: int | None, *, is_fine: bool = False) -> None:
+        points = [(play, number) for play in plays for number in play.numbers(is_fine=is_fine)]
         self.found += len(points)
         if most is not None and len(points) > (room := most - len(self.chosen)):
-            points = _sample(points, room)
-        new = [_Point.of(play, number) for play, number in points]
+            points = _sample(points, room, is_fine)
+        new = [_Point.of(play, number, is_fine) for play, number in points]
         self.chosen += new
         self.waiting.extendleft(reversed(new))
 
@@ -164,11 +168,12 @@ class Sweep:
     """This counts how often each kind of fault was tried, other than power cuts."""
     _failed_points: int = 0
     _stopped: bool = False
+    _outlasts_a_pause: bool = False
 
     def run(self, play: Callable[[Play], Ending]) -> None:
         """`play` runs the test in a new world, to which it attaches its argument."""
         __tracebackhide__ = True
-        self.first = play(first := Play(self.hosts, kinds=kinds_in(self.kinds, KINDS)))
+        self.first = play(first := Play(self.hosts, kinds=swept_kinds(self.kinds)))
         if self.first != Ending():
             return
         self.gaps |= first.gaps
@@ -176,9 +181,18 @@ class Sweep:
         self.problem = _without_points(first) or self._kinds_without_points(first)
         if self.problem:
             return
-        own, *recoveries = self._stages = [_Stage() for _ in range(1 + self.recovery)]
+        self._stages = [_Stage() for _ in range(1 + self.recovery)]
         most = min(filter(None, (self.most, self.runs)), default=None)
-        own.add([first], most)
+        for is_fine in (False, True):
+            self._stages[0].add([first], most, is_fine=is_fine)
+            self._try_waiting(most, play)
+        if self._faults["pause"] and not self._outlasts_a_pause and not self.failures:
+            self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
+
+    def _try_waiting(self, most: int | None, play: Callable[[Play], Ending]) -> None:
+        """Try the test's waiting points, and those of their recoveries, until the runs are used up."""
+        __tracebackhide__ = True
+        own, *recoveries = self._stages
         while own.waiting and not self._stopped and (left := self._bound() - self._runs) > 0:
             passed = self._take_turns(own, -(-left // len(self._stages)), play)
             for stage in recoveries:
@@ -207,7 +221,8 @@ class Sweep:
             point = stage.waiting.popleft()
             before = point.before
             assert point.next is not None
-            this = Play(self.hosts, (*before.cuts, point.next), (*before.expected, before.found), before.kinds)
+            expected = (*before.expected, _points_of(before, point.next.is_fine))
+            this = Play(self.hosts, (*before.cuts, point.next), expected, before.kinds)
             ending = play(this)
             if ending.stops:
                 self.problem = f"The sweep was stopped at {this}: {ending.error}"
@@ -227,7 +242,9 @@ class Sweep:
     def _count(self, point: _Point, this: Play, ending: Ending) -> None:
         """Take the result of a run, and choose the point's next one."""
         self._runs += 1
-        if ending.is_uncaught_crash and not self.recovery and 0 < point.before.before_checks < point.number:
+        self._outlasts_a_pause |= this.outlasts_pause
+        is_in_checks = not this.is_fine and 0 < point.before.before_checks < point.number
+        if ending.is_uncaught_crash and not self.recovery and is_in_checks:
             self.gaps.add("crashes in `host.run` after the test's last power cut (it does not catch `HostCrashed`)")
             point.next = None
             return
@@ -301,7 +318,14 @@ class Sweep:
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
             parts.append(f"it skips itself at {skipped}")
         parts += ["stopped early"] if self._stopped and any(stage.waiting for stage in self._stages) else []
-        return "; ".join([*parts, *self.remarks, *(f"not tried: {gap}" for gap in sorted(self.gaps))])
+        gaps = [f"not tried: {gap}" for gap in sorted(self.gaps)]
+        return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
+
+    def _kinds_left_out(self) -> list[str]:
+        """Return a remark on the kinds that a reader could expect in a group that the test has named."""
+        left_out = [kind for kind in ONLY_BY_NAME if kind not in self.kinds]
+        names_a_group = "all" in self.kinds or "connections" in self.kinds
+        return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
 
 
 def _some(count: int, thing: str) -> str:
@@ -337,7 +361,7 @@ def _without_traffic(first: Play) -> str:
     return f"{who} point for {kinds}. Only connections and lookups between two hosts count."
 
 
-def _sample(points: list[tuple[Play, int]], most: int) -> list[tuple[Play, int]]:
+def _sample(points: list[tuple[Play, int]], most: int, is_fine: bool) -> list[tuple[Play, int]]:
     """Some of them, in their order. The program's lines take turns, so one that is rarely reached is not left out."""
     order = list(range(len(points)))
     sub_rng(points[0][0].seed, "sweep").shuffle(order)
@@ -345,6 +369,6 @@ def _sample(points: list[tuple[Play, int]], most: int) -> list[tuple[Play, int]]
     turn = {}
     for at in order:
         play, number = points[at]
-        seen[place := play.found[number - 1][:2]] += 1
+        seen[place := _points_of(play, is_fine)[number - 1][:2]] += 1
         turn[at] = seen[place]
     return [points[at] for at in sorted(sorted(order, key=turn.__getitem__)[:most])]
