@@ -38,6 +38,11 @@ async def test_a_broken_connection_at_every_packet(world):
     await Trial(world, serve, connect).run()
 
 
+@pytest.mark.sim_sweep("server", kinds=["reset", "kill", "pause"])
+async def test_calls_end_without_a_deadline(world):
+    await Trial(world, serve, connect).run(deadlines=False)
+
+
 async def test_random_faults(world):
     # The faults spare the client's host, because a restart would hide what the client has leaked.
     await Trial(world, serve, connect).run(lambda: world.inject_faults(60, hosts=["server"], kinds="all"))

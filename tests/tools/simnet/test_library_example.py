@@ -31,6 +31,16 @@ NEVER_RECONNECTS = ("except BaseException:", "except asyncio.CancelledError:")
 NO_IDLE_TIMEOUT = ("IDLE_S = 60", "IDLE_S = None")
 ONLY_CONNECTION_ERRORS = ("suppress(OSError)", "suppress(ConnectionError, TimeoutError)")
 
+DROPS = "            except BaseException:"
+HANGS = (DROPS, f"            except ConnectionResetError:\n                await asyncio.Event().wait()\n{DROPS}")
+ASSERTS = ("                raise\n", "                assert False, 'its own check'\n")
+LOGS = ("                raise\n", "                __import__('logging').exception('oh')\n                raise\n")
+READS = 'return (await reader.readuntil(b"\\n"))[:-1]\n'
+KEEPS_AFTER_ITS_TIMEOUT = (
+    READS,
+    f"async with asyncio.timeout(5): {READS}            except TimeoutError:\n                raise\n",
+)
+
 
 @pytest.fixture
 def planted(tmp_path):
@@ -48,7 +58,11 @@ def test_it_passes_and_plays_alike_in_another_process(planted) -> None:
     done = run_pytest(planted(), "-W", "error", "--sim-twice")
     assert done.returncode == 0, done.stdout
     assert re.search(r"every_step: (\d+) of \1 points of client, all \1 faults", done.stdout)
-    assert re.search(r"every_packet: (\d+) of \1 points of server, all \d+ faults .* dns-error\)\n", done.stdout)
+    assert re.search(
+        r"every_packet: (\d+) of \1 points of server, all \d+ faults .* dns-error\); left out", done.stdout
+    )
+    assert re.search(r"a_deadline: (\d+) of \1 points of server, all \d+ faults .* kill, \d+ pause\)", done.stdout)
+    assert "--sim-twice compares only the run without a fault" in done.stdout
 
 
 @pytest.mark.parametrize(
@@ -58,10 +72,21 @@ def test_it_passes_and_plays_alike_in_another_process(planted) -> None:
         (NEVER_RECONNECTS, "packet", "calls still fail long after the faults"),
         (NO_IDLE_TIMEOUT, "packet", "a handler is left"),
         (ONLY_CONNECTION_ERRORS, "packet", "server had an unhandled OSError at echo.py"),
+        (HANGS, "deadline", "AssertionError: a call hangs for more than 120 s"),
+        (ASSERTS, "deadline", "AssertionError: its own check"),
+        (LOGS, "deadline", "AssertionError: an exception that is not in `may_log`"),
+        (KEEPS_AFTER_ITS_TIMEOUT, "deadline", "AssertionError: request "),
     ],
 )
 def test_it_finds_a_planted_bug(planted, bug, test, message) -> None:
     assert message in run_pytest(planted(*bug), "-x", "--tb=short", "-k", test).stdout
+
+
+def test_a_listed_exception_may_be_logged_and_a_failed_connect_is_repeated(planted) -> None:
+    test = (folder := planted(*LOGS)) / "test_echo.py"
+    text = test.read_text().replace("serve, connect)", "serve, connect, may_log=[OSError, EOFError])")
+    test.write_text(text.replace("        yield call", "        await call(0)\n        yield call"))
+    assert "1 passed" in run_pytest(folder, "-k", "deadline", "--sim-points", "f2:reset").stdout
 
 
 def test_the_report_names_the_line_and_its_command_repeats_the_failure(planted) -> None:
