@@ -294,6 +294,16 @@ class Sessions:
             return machine.refuse(verdict, counted.tick)
         return _read_reply(txn, key, op.seq) if isinstance(verdict.reply, int) else verdict.reply
 
+    def verdict(self, op: Operation) -> Replay | SessionRefusal | None:
+        """Return what its session would do with `op` now: see `judge`. Unlike `lookup`, it needs no `settle` before it."""
+        scope = self._machine.scope(self._txn, op.command) if op.client else None
+        if scope is None:
+            return None
+        key = scope + u64(op.client)
+        row = self._changed.get(key) or self._read(key)
+        counted = self._counters.get(scope) or counters(self._txn, scope)
+        return judge(counted, None if row is None else row.session, op)
+
     def _count_long(self, scope: bytes, size_bytes: int) -> None:
         if scope in self._long_bytes:
             self._long_bytes[scope] += size_bytes

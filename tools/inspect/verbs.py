@@ -21,7 +21,7 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
@@ -60,6 +60,7 @@ VERBS = {
     "log": Verb("read.listing:log"),
     "kept": Verb("read.entry_source:kept"),
     "sums": Verb("read.sums:sums", over_network=False),
+    "skim": Verb("read.skim:skim", over_network=False),
     "follow": Verb("read.follow:follow", watches=True),
     "verify": Verb("read.verify:verify"),
     "shape": Verb("read.survey:shape"),
@@ -71,6 +72,7 @@ VERBS = {
     "sessions": Verb("read.state:sessions", complete=True),
     "history": Verb("read.history:history", complete=True),
     "write_counts": Verb("read.write_counts:write_counts", complete=True),
+    "batches": Verb("read.write_counts:batches", over_network=False),
     "counts": Verb("read.writes:counts", over_network=False),
     "outline": Verb("read.outline:outline", over_network=False),
     "writes": Verb("read.writes:writes", over_network=False),
@@ -113,10 +115,7 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
         found = function(*map(Path, places), **options)
         objects = [found] if isinstance(found, dict) else found
         if VERBS[verb].complete:
-            with SpooledTemporaryFile(SPOOL_BYTES, "w+", encoding="utf-8") as file:
-                file.writelines(map(line_of, objects))
-                file.seek(0)
-                sys.stdout.writelines(file)
+            _say_when_complete(objects)
         else:
             for one in objects:
                 say(one, checked=VERBS[verb].watches)
@@ -126,6 +125,17 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
         is_own = VERBS[verb].function.startswith("read.") and is_shortage(error)
         return fail(str(error), NOTHING if is_own or isinstance(error, NotThere | FormatMismatch) else WRONG)
     return 0
+
+
+def _say_when_complete(objects: Iterable[Row]) -> None:
+    with SpooledTemporaryFile(SPOOL_BYTES, "w+", encoding="utf-8") as file:
+        for one in objects:
+            if "progress" in one:  # it would be useless later
+                say(one)
+            else:
+                file.write(line_of(one))
+        file.seek(0)
+        sys.stdout.writelines(file)
 
 
 def view(words: list[str]) -> int:

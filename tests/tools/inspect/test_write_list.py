@@ -14,9 +14,15 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.config import shard_of
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cluster.files.settings import need_manifest
-from shardkv.tools.inspect.read import spilling_window
+from shardkv.tools.inspect import progress
+from shardkv.tools.inspect.ask.peer_history import Question
+from shardkv.tools.inspect.judge import key_history
+from shardkv.tools.inspect.judge.write_list import write_list
+from shardkv.tools.inspect.read import spilling_window, write_counts
+from shardkv.tools.inspect.read.state import Player
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
@@ -229,9 +235,103 @@ def test_a_run_in_another_range_is_no_neighbour(tmp_path) -> None:
     assert "overwrote 2 keys: a to z" in shown and "a to b" not in shown
 
 
-@pytest.mark.parametrize("words", [("key", "--prefix", "k"), ("--export", "file")])
-def test_options_of_the_other_form_are_refused(accidents, words) -> None:
-    assert run("history", accidents, *words)[0] == 2
+def mass_writes(folder: Path, key: str) -> list[dict]:
+    return listed(folder, key)[1]["mass_writes"]
+
+
+def test_no_mass_write_is_whole_without_controllers_that_know_all_groups(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many(dict.fromkeys(USERS, b"good"), check=True)
+        write_directories(cluster._raft_groups(), tmp_path / "old")
+        cluster.group(3).start()
+        await cluster.controller_client().join({3: cluster._servers(3)}, deadline_s=300)
+        await cluster.client().delete_many(USERS, check=True)
+        await trio.sleep(5)  # after a flush, the states know the number of shards
+
+    def deleted() -> set[tuple[bool, bool]]:
+        found = (one for key in USERS[:4] for one in mass_writes(folder, key) if one["kind"] == "delete")
+        return {(one["keys"] == len(USERS), one["whole"]) for one in found}
+
+    folder = played(tmp_path / "new", story)
+    assert deleted() == {(True, True)}
+    for name in ("server-0-0", "server-3-0"):
+        shutil.rmtree(folder / name)
+    assert deleted() == {(False, False)}
+    shutil.copytree(tmp_path / "old" / "server-0-0", folder / "server-0-0")
+    assert deleted() == {(False, False)}
+    assert "do not know change 2" in listed(folder)[1]["limits"][-1]
+
+
+def test_a_key_replays_the_runs_only_if_it_may_be_part_of_a_mass_write(tmp_path, monkeypatch) -> None:
+    lonely = USERS[0]
+    loaded = [lonely, *(key for key in USERS if shard_of(key.encode(), 4) != shard_of(lonely.encode(), 4))]
+
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many(dict.fromkeys(loaded, b"good"), check=True)
+        await cluster.client().put("user/single", b"good", ttl=100)
+
+    played(tmp_path, story)
+    assert listed(tmp_path, lonely)[0][-1]["command"] == "put"
+    assert [one["keys"] for one in mass_writes(tmp_path, lonely)] == [len(loaded)]
+    monkeypatch.delattr(write_counts, "write_counts")
+    assert text(tmp_path, "user/single").endswith(f"shardkv inspect history {tmp_path} --prefix user/\n")
+
+
+def test_a_prefix_skips_the_entries_between_its_writes(tmp_path, monkeypatch) -> None:
+    async def story(world, cluster) -> None:
+        kv = cluster.client()
+        for _ in range(3):
+            await kv.put("{a}/rare", b"")
+            for _ in range(30):
+                await kv.put("{a}/busy", b"")
+            await trio.sleep(5)  # for a flush
+
+    played(tmp_path, story)
+    replayed, go_to = [], Player.go_to
+    monkeypatch.setattr(Player, "go_to", lambda player, entry: replayed.append(entry) or go_to(player, entry))
+    monkeypatch.setattr(spilling_window, "MEMORY_BYTES", 0)
+    assert totals(listed(tmp_path, "--prefix", "{a}/rare")[0]) == [1, 2, 0]
+    assert not [entry for entry in replayed if b"busy" in entry.data]
+
+
+def test_a_filter_selects_whole_runs(accidents) -> None:
+    runs, end = listed(accidents)
+    long = next(one for one in runs[2:] if one["first_ms"] < one["last_ms"])
+    at = runs.index(long)
+    assert listed(accidents, "--since", f"{long['last_ms']}ms") == (runs[at:], end)
+    assert listed(accidents, "--since", f"{long['last_ms'] + 1}ms")[0] == runs[at + 1 :]
+    assert listed(accidents, "--until", f"{long['first_ms']}ms")[0] == runs[: at + 1]
+    assert f"not shown: {len(runs) - at} runs" in text(accidents, "--until", f"{long['first_ms'] - 1}ms")
+    of_groups = [listed(accidents, "--group", gid)[0] for gid in (1, 2)]
+    assert of_groups == [[one for one in runs if gid in one["groups"]] for gid in (1, 2)] != [runs, runs]
+
+
+@pytest.mark.parametrize("key", [None, b"user/15"])
+def test_the_progress_of_a_replay_only_grows(accidents, monkeypatch, key: bytes | None) -> None:
+    monkeypatch.setattr(progress, "REPORT_ENTRIES", 1)
+    shares = []
+    with in_this_process():
+        if key is None:
+            write_list(accidents, b"", None, lambda done, total: shares.append(done / total))
+        else:
+            key_history.key_history(accidents, Question(key), lambda done, total: shares.append(done / total))
+    assert shares == sorted(shares) and len(set(shares)) > 10 and shares[-1] == 1
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "key --prefix k",
+        "--export file",
+        "key --group 1",
+        "--group 0",
+        "--group 9",
+        "--since soon",
+        "--since 2027-01-02 --until 2027-01-01",
+    ],
+)
+def test_options_that_make_no_sense_are_refused(accidents, words) -> None:
+    assert run("history", accidents, *words.split())[0] == 2
 
 
 @pytest.mark.process

@@ -6,15 +6,18 @@ import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, show
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, progress_bar, show
 from shardkv.tools.cli.inspect.state_commands import EXPORT, SHARDS, key_line
+from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.inspect import times
 from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_runs_of_key
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
 from shardkv.tools.inspect.ask.runs import RunList, WriteRun
@@ -41,6 +44,9 @@ NO_CLUSTER = (
 @DIRECTORY
 @click.argument("key", metavar="[KEY]", required=False)
 @click.option("--prefix", help="Without KEY: list only the writes to keys that begin with this.")
+@click.option("--since", metavar="TIME", help=f"Without KEY: only runs that end at or after this time: {times.FORMS}.")
+@click.option("--until", metavar="TIME", help="Without KEY: only runs that begin at or before this time.")
+@click.option("--group", "gid", type=click.IntRange(0), help="Without KEY: only runs with a write in this group.")
 @EXPORT
 @HEX
 @SHARDS
@@ -49,6 +55,9 @@ def history(
     directory: Path,
     key: str | None,
     prefix: str | None,
+    since: str | None,
+    until: str | None,
+    gid: int | None,
     export: Path | None,
     in_hex: bool,
     shards: int | None,
@@ -59,10 +68,11 @@ def history(
     DIR is the directory of a cluster or of one peer, or a peer's address. Without KEY, the writes to the whole store or to
     --prefix are listed as runs. A run is one client's writes of one kind, without a long pause. A run that removed or
     overwrote keys has a command that saves them from before it, for `shardkv load`. The last lines say since when the list is
-    complete.
+    complete. --since, --until and --group select whole runs, and never cut one.
 
     With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
-    from group to group, and the runs around it are named. What an operation did is found by applying the log, and the exports
+    from group to group. If a delete or a batch touched it, the runs around it are named.
+    What an operation did is found by applying the log, and the exports
     that the peer has kept, or the one in --export. For an entry that is not known to be committed, it shows what the entry
     would do.
 
@@ -86,9 +96,11 @@ def history(
         fail("--export needs a KEY: the list of all writes comes from the peers' recent past", USAGE)
     if key is not None and prefix is not None:
         fail("give a KEY or --prefix, not both", USAGE)
+    if key is not None and (since, until, gid) != (None, None, None):
+        fail("--since, --until and --group select runs: leave out the KEY, or use `inspect log --key`", USAGE)
     wanted = bytes.fromhex(key_hex((prefix or "") if key is None else key, in_hex))
     if key is None:
-        damaged = _show_list(directory, wanted, shards, in_hex, as_json)
+        damaged = _show_list(directory, wanted, _selection(directory, since, until, gid), shards, in_hex, as_json)
     else:
         damaged = _show_key(directory, Question(wanted, in_hex, export, shards), as_json)
     sys.exit(NEGATIVE if damaged else 0)
@@ -97,7 +109,30 @@ def history(
 # --- the list of all writes ------------------------------------------------------------------------------------------
 
 
-def _show_list(directory: Path, prefix: bytes, shards: int | None, in_hex: bool, as_json: bool) -> bool:
+class _Selection(NamedTuple):
+    """The runs that the user has asked for. None is no condition."""
+
+    since_ms: int | None
+    until_ms: int | None
+    gid: int | None
+
+    def has(self, run: WriteRun) -> bool:
+        return run.overlaps(self.since_ms, self.until_ms) and self.gid in (None, *run.groups)
+
+
+def _selection(directory: Path, since: str | None, until: str | None, gid: int | None) -> _Selection:
+    if gid == 0:
+        fail("group 0 are the controllers, which store no keys: `inspect log --group 0` shows their entries", USAGE)
+    since_ms = understood("--since", since, [directory], bound=True)
+    until_ms = understood("--until", until, [directory], bound=True)
+    if since_ms is not None and until_ms is not None and since_ms > until_ms:
+        fail("--since is after --until", USAGE)
+    return _Selection(since_ms, until_ms, gid)
+
+
+def _show_list(
+    directory: Path, prefix: bytes, selection: _Selection, shards: int | None, in_hex: bool, as_json: bool
+) -> bool:
     """Print the output of `shardkv inspect history` without a key: the recent writes to keys that begin with `prefix`, with
     the commands that help to undo them. Return whether corrupt data on a disk has made the list incomplete.
 
@@ -106,7 +141,12 @@ def _show_list(directory: Path, prefix: bytes, shards: int | None, in_hex: bool,
     """
     from shardkv.tools.inspect.judge.write_list import write_list  # which takes long to load
 
-    found = write_list(directory, prefix, shards)
+    with progress_bar("replaying") as progress:
+        found = write_list(directory, prefix, shards, progress)
+    if selection.gid not in (None, *found.complete_after) and not found.damaged:
+        fail(f"there is no peer of group {selection.gid} here", USAGE)
+    left_out = sum(not selection.has(run) for run in found.runs)
+    found.runs = [run for run in found.runs if selection.has(run)]
     if not in_hex and key_meant(prefix) != prefix:
         found.limits.append("the writes to binary keys that are shown like this prefix: give --hex for them")
     is_cluster = bool(scope_of([directory]).folders)
@@ -121,6 +161,8 @@ def _show_list(directory: Path, prefix: bytes, shards: int | None, in_hex: bool,
     )
     for run in found.runs:
         click.echo("\n".join(_run_lines(run, _saving(run, source, prefix), in_hex)))
+    if left_out:
+        click.echo(f"-- not shown: {counted(left_out, 'run')} at other times or in other groups")
     if any(run.destroyed for run in found.runs):
         click.echo(
             "\n".join([WITH_PREFIX if prefix else WITHOUT_PREFIX, HOW_TO_LOAD, *[NO_CLUSTER] * (not is_cluster)])
@@ -202,7 +244,8 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
     made the history incomplete."""
     from shardkv.tools.inspect.judge.key_history import key_history  # which takes long to load
 
-    found = key_history(directory, question)
+    with progress_bar("replaying") as progress:
+        found = key_history(directory, question, progress)
     scope = scope_of([directory])
     if unread := [*scope.aside, *scope.beside]:
         way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
@@ -243,7 +286,10 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
         if not all(run.whole for run in runs):
             yield from _completeness(writes)
     text, in_hex = _typed(prefix)
-    yield "-- An accident can have several runs, and a run's command saves only that run's range. This lists them all:"
+    if not runs:
+        yield "-- This lists the writes to this key's range, with the commands that undo them:"
+    else:
+        yield "-- An accident can have several runs, and a run's command saves only that run's range. This lists them all:"
     yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
 
 
@@ -270,3 +316,5 @@ def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
         when = "now" if found.now["state"] == "serving" and not is_old_disk else "on this disk"
         yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
     yield from (safe(f"-- not known: {limit}") for limit in found.limits)
+    if found.is_borrowed:
+        yield "-- not checked: each replica's own state. Equal entries were replayed once; `inspect verify` checks all"

@@ -22,6 +22,8 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of,
 from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.group_history import KEPT, GroupHistory, Run, renewals_after
 from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, read_each
+from shardkv.tools.inspect.ask.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.ask.skims import agreeing_logs
 from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, has_no_log
@@ -52,10 +54,13 @@ class ClusterLog:
         self.histories: dict[int, GroupHistory] = {}
         """Of each group that was read. Of renewed controllers it is the latest one."""
 
-    def entries(self, form: str, wanted: Row) -> Iterator[Row]:
+    def entries(self, form: str, wanted: Row, condense: Callable[[Row], Row] = dict) -> Iterator[Row]:
         """The objects of `listing.log` in the form jsonl, brief or page, also with gid, peers, fate and forked. `wanted` are
         its options, without `limit`. With `tail`, each group gives at least its last so many entries.
-        The controllers' records are no keys of the cluster."""
+        The controllers' records are no keys of the cluster.
+
+        `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
+        """
         groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
         for place, head in self._heads.items():
             if self._gid in (None, head.gid):
@@ -69,7 +74,8 @@ class ClusterLog:
                 StringIO() if in_memory else stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in groups
             ]
             for (gid, age), file in zip(sorted(groups), files, strict=True):
-                file.writelines(json.dumps(row) + "\n" for row in self._group(gid, groups[gid, age], form, wanted))
+                rows = map(condense, self._group(gid, groups[gid, age], form, wanted))
+                file.writelines(json.dumps(row) + "\n" for row in rows)
                 file.seek(0)
                 if age:
                     names = ", ".join(self._labels[place] for place in groups[gid, age])
@@ -91,26 +97,16 @@ class ClusterLog:
             if head.store == "kvsrv":
                 self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
         logs = {self._labels[place]: place for place in heads}
-        traces: dict[str, PeerTrace] = {}
         problems: dict[Path, Unreadable] = {}
-        for name, place in logs.items():
-            try:
-                traces[name] = read_trace(place, compared="log")
-                if gaps := traces[name].gaps:
-                    problems[place] = Unreadable(place, gaps[0]["text"])
-            except Unreadable as error:
-                problems[place] = error
-        history = GroupHistory.traced(gid, traces, compared=True)
+        history = _compared(gid, logs, problems)
         runs = history.runs
         self.histories[gid] = history
         self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
         self.limits += history.gaps()
-        # The peer that reaches back furthest knows the most outcomes.
-        rank = {name: (bool(one.head.without_state), one.first, -one.head.last.index) for name, one in traces.items()}
         options = wanted | ({} if gid else {"shards": None})
         found: list[Iterable[tuple[Row, Run]]] = []
         newest: list[int] = []
-        for name, share in _shares(runs, rank):
+        for name, share in _shares(history):
             if wanted["tail"] is None:
                 found.append(self._read(logs[name], share, form, options, problems))
             elif (left := wanted["tail"] - sum(index > share[-1].last for index in newest)) > 0:
@@ -150,12 +146,35 @@ class ClusterLog:
                 yield from self._read(place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems)
 
 
-def _shares(runs: Sequence[Run], rank: Mapping[str, tuple[int, ...]]) -> list[tuple[str, list[Run]]]:
-    """Which peer reads which consecutive runs: the one with the lowest rank that has them. The newest come first."""
+def _compared(gid: int, logs: Mapping[str, Path], problems: dict[Path, Unreadable]) -> GroupHistory:
+    """Compare the replicas of a group, and decode them only if their checksums differ. Add damage to `problems`."""
+    if skimmed := agreeing_logs(logs):
+        history = GroupHistory.traced(gid, skimmed, compared=True)
+        pasts_were_decoded = any(history.traces[name] is not trace for name, trace in skimmed.items())
+        if not pasts_were_decoded:  # otherwise it may have digests of both kinds
+            return history
+    traces: dict[str, PeerTrace] = {}
+    for name, place in logs.items():
+        try:
+            traces[name] = read_trace(place, compared="log")
+            if gaps := traces[name].gaps:
+                problems[place] = Unreadable(place, gaps[0]["text"])
+        except Unreadable as error:
+            problems[place] = error
+    return GroupHistory.traced(gid, traces, compared=True)
+
+
+def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
+    """Decide which peer reads which consecutive runs. The newest come first."""
+    held = {  # without terms, because entries that were never committed are listed too
+        name: Holdings(trace.head.last.index, first=trace.first, has_state=not trace.head.without_state)
+        for name, trace in sorted(history.traces.items())
+    }
+    order = reading_order(held)
     found: list[tuple[str, list[Run]]] = []
     latest: dict[str, list[Run]] = {}
-    for run in runs:
-        name = min(run.names, key=rank.__getitem__)
+    for run in history.runs:
+        name = min(run.names, key=order.index)
         if name not in latest or latest[name][-1].last + 1 != run.first:
             latest[name] = []
             found.append((name, latest[name]))

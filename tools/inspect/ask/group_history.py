@@ -61,10 +61,13 @@ class Run(NamedTuple):
 
 def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
     """How often the controller with this heading was renewed later. Renewed ones begin a new log, which is no fork."""
+    same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
+    later = [incarnation for incarnation in same if incarnation > head.incarnation]
+    if not later:
+        return 0
     from shardkv.ctrler.first_change import is_renewed  # which loads Trio
 
-    same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
-    return sum(one > head.incarnation and is_renewed(one) for one in same)
+    return sum(map(is_renewed, later))
 
 
 class GroupHistory:

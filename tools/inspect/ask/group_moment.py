@@ -10,6 +10,7 @@ from pathlib import Path
 from shardkv.tools.inspect.answers import Move, typed
 from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.ask.reading_order import Holdings, reading_order
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.moments import DiskEnd, GroupAt, KeyRange, ShardAt, iso
 from shardkv.tools.inspect.words import counted
@@ -35,7 +36,8 @@ class GroupDisks:
 
     def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], question: Question) -> None:
         self.gid, self._question = gid, question
-        self.disks = dict(sorted(disks.items(), key=lambda item: item[1].shape.last, reverse=True))
+        held = {place: Holdings(disk.shape.last.index, disk.shape.last.term) for place, disk in disks.items()}
+        self.disks = {place: disks[place] for place in reading_order(held)}
         """The most up-to-date log first, as Raft would elect it."""
         self._place = next(iter(self.disks))
         shapes = {str(place): disk.shape for place, disk in self.disks.items()}

@@ -200,7 +200,8 @@ class _Directories:
         histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}
         groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
         for one in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys) if at_ms else ():
-            found.notes.append(f"this time is in the middle of {one.text}. Only to undo that, use {one.before}")
+            text = replace(one, whole=one.whole and bool(self._controllers.owners)).text  # only they know all groups
+            found.notes.append(f"this time is in the middle of {text}. Only to undo that, use {one.before}")
         if self._question.with_undecided:
             found.notes += self._token_notes(found.header)
         return found

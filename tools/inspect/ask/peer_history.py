@@ -6,9 +6,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from shardkv.tools.inspect.ask.beside import AtHand
-from shardkv.tools.inspect.ask.reader import ask, maybe
+from shardkv.tools.inspect.ask.reader import ask, is_address, maybe
 from shardkv.tools.inspect.ask.runs import RunList
 from shardkv.tools.inspect.phrases import token_words
+from shardkv.tools.inspect.progress import Progress, unwatched, without_reports
 from shardkv.tools.inspect.words import Row, key_meant
 
 
@@ -27,7 +28,7 @@ class KeyHistory:
     """An answer, as the objects of `inspect history --json`. `present` is the key in the stored state, and `now` after all
     entries that are certainly committed, None if that cannot be computed. `limits` say what is not known, and `damaged`
     that damage is among the reasons. Of one peer, `unknown` counts the entries that it cannot replay. Of a cluster,
-    `writes` has the runs of writes to all keys."""
+    `writes` has the runs of writes to all keys, or none if no mass write can have touched the key."""
 
     head: Row
     operations: list[Row]
@@ -37,6 +38,10 @@ class KeyHistory:
     damaged: bool = False
     unknown: int = 0
     writes: RunList | None = None
+    replays_from: int = 0
+    """Of one peer: the index from which it knows every outcome."""
+    is_borrowed: bool = False
+    """Whether some entries of a peer were not replayed, because another peer has the same ones."""
 
     def rows(self) -> list[Row]:
         """All its objects."""
@@ -44,11 +49,18 @@ class KeyHistory:
         return [self.head, *self.operations, end]
 
 
-def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistory:
-    """`label` takes the place of the peer's name, if that does not tell it from a copy."""
+def peer_history(
+    peer: AtHand, question: Question, label: str = "", twin: KeyHistory | None = None, progress: Progress = unwatched
+) -> KeyHistory:
+    """Ask a peer. `label` takes the place of its name, if that does not tell it from a copy.
+
+    `twin` is the answer of a replica whose log continues this peer's. What that one has replayed is not replayed again.
+    """
     options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.options(question.shards)}
     export = None if question.export is None else str(question.export)
-    head, *rows, end = ask("history", peer.place, export=export, **options)
+    # A running peer before 0.10.0 refuses these options.
+    newer = {} if is_address(peer.place) else {"known_from": twin and twin.replays_from, "progress": True}
+    head, *rows, end = without_reports(ask("history", peer.place, export=export, **options, **newer), progress)
     head["peer"] = label or head["peer"]
     for row in rows:
         fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
@@ -58,7 +70,15 @@ def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistor
     if not question.in_hex and key_meant(question.key) != question.key:
         options["exact"] = True
     options |= peer.options(question.shards, through_log=True)
-    now = maybe("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits
+    now = None
+    if not (twin and twin.now and end["stopped_at"]):
+        now = maybe("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
     unknown = end.get("unknown", head["first"] - 1)  # a peer before 0.7.0 does not tell
-    return KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)
+    found = KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)
+    found.replays_from = end.get("replays_from", head["last"] + 1)
+    if twin and end["stopped_at"]:
+        found.operations += [row for row in twin.operations if end["stopped_at"] <= row["index"] <= head["last"]]
+        head["last"] = min(head["last"], twin.head["last"])  # a running peer has gone on meanwhile
+        found.now, found.is_borrowed = now or twin.now, True
+    return found

@@ -14,12 +14,16 @@ from dataclasses import dataclass, field
 from heapq import merge
 from operator import attrgetter
 from os.path import commonprefix
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple
 
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.group_history import GroupHistory
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, maybe
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, maybe
+from shardkv.tools.inspect.ask.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.progress import Progress, part_of, unwatched, without_reports
+from shardkv.tools.inspect.words import Row
 
 PAUSE_MS = 10_000
 """A longer pause ends a run. It is a client's default deadline."""
@@ -97,6 +101,10 @@ class WriteRun:
         if write.to_key:
             self.to_key.add(write.to_key)
 
+    def overlaps(self, since_ms: int | None, until_ms: int | None) -> bool:
+        """Return whether the run was under way at some moment between two times. None is no bound."""
+        return (since_ms is None or since_ms <= self.last_ms) and (until_ms is None or self.first_ms <= until_ms)
+
     @property
     def destroyed(self) -> int:
         """Return the number of values that this series of writes has overwritten or removed."""
@@ -132,6 +140,7 @@ def list_runs(
     key: bytes | None = None,
     names: Mapping[str, str] | None = None,
     around: tuple[int, int] | None = None,
+    progress: Progress = unwatched,
 ) -> RunList:
     """Read the recent writes of the shard `groups` to keys that begin with `prefix`, and return them grouped into runs. A
     run is a series of writes of one kind by one client, without a long pause.
@@ -146,8 +155,9 @@ def list_runs(
     options = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
     with ExitStack() as stack:
         files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
-        for gid, group in sorted(groups.items()):
-            found.complete_after[gid] = _read_group(group, options, files[gid], found) if group else None
+        for number, (gid, group) in enumerate(sorted(groups.items())):
+            of_group = part_of(progress, number, len(groups))
+            found.complete_after[gid] = _read_group(group, options, files[gid], found, of_group) if group else None
         batches, singles = (merge(*(_writes(pair[side], gid) for gid, pair in files.items())) for side in (0, 1))
         runs = _grouped(batches)
         runs += _grouped(_outside_of_loads(singles, runs))
@@ -160,7 +170,7 @@ def list_runs(
 
 
 def _read_group(
-    group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], found: RunList
+    group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], found: RunList, progress: Progress
 ) -> int | None:
     """Read the recent writes of one shard group from its peers into two temporary `files`, as JSON: batch operations into
     the first, and other writes into the second. `options` are arguments for `read.write_counts.write_counts`. What could
@@ -175,16 +185,14 @@ def _read_group(
     if not (shapes := group.shapes):
         return None
     newest, proof = max(shapes.values(), key=attrgetter("last")), group.commitment()
-    order = sorted(shapes, key=lambda name: shapes[name].last, reverse=True)
-    if order[1:] and not options["around"]:
-        order.sort(key=lambda name: maybe("kept", group.places[name]).get("first", shapes[name].first.index + 1))
     done, complete_after = 0, None
-    for name in order:
-        last = newest.last.index if shapes[name].last == newest.last else proof.through(shapes[name])
+    for place, last in _sources(group, whole_past=not options["around"]):
+        if last <= done:
+            continue
+        reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option
+        answer = ask("write_counts", place, after=done, last=last, **options, **reporting)
         try:
-            for page in (
-                ask("write_counts", group.places[name], after=done, last=last, **options) if last > done else ()
-            ):
+            for page in without_reports(answer, progress):
                 if "rows" in page:
                     for file, is_batch in zip(files, (True, False), strict=True):
                         file.write(json.dumps([row for row in page["rows"] if row[2] is is_batch]) + "\n")
@@ -206,6 +214,43 @@ def _read_group(
             f"whether group {group.gid} committed its entries after {proof.last.index}: they are counted"
         )
     return None if done < newest.last.index else complete_after if done else 0
+
+
+def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[Path, int]]:
+    """Yield the peers in the order in which to read them, each with the last index that counts in its log."""
+    shapes = group.shapes
+    held = {name: Holdings(shape.last.index, shape.last.term) for name, shape in shapes.items()}
+    for name, shape in shapes.items() if whole_past and len(shapes) > 1 else ():
+        first = maybe("kept", group.places[name]).get("first", shape.first.index + 1)
+        held[name] = held[name]._replace(first=first)
+    for name in reading_order(held):
+        shape = shapes[name]
+        is_newest = all(other.last <= shape.last for other in shapes.values())
+        yield group.places[name], shape.last.index if is_newest else group.commitment().through(shape)
+
+
+def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[int, int]]) -> bool:
+    """Return whether one of these single puts, given as (client, time in ms), is close to a batch of its client.
+
+    If none is, `list_runs` adds none to a load. Finding that out needs no replay.
+    """
+    if not puts:
+        return False
+    periods = {(client, time_ms // PAUSE_MS + offset) for client, time_ms in puts for offset in (-1, 0, 1)}
+    times = [time_ms for _, time_ms in puts]
+    batches = (batch for group in groups for batch in _batches(group, min(times) - PAUSE_MS, max(times) + PAUSE_MS))
+    try:
+        return any((batch["client"], batch["time_ms"] // PAUSE_MS) in periods for batch in batches)
+    except Unreadable:
+        return True
+
+
+def _batches(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator[Row]:
+    done = 0
+    for place, last in _sources(group):
+        if last > done:
+            yield from ask("batches", place, after=done, since_ms=since_ms, until_ms=until_ms)
+            done = last
 
 
 def _writes(file: IO[str], gid: int) -> Iterator[Write]:

@@ -1,7 +1,8 @@
 """The history of a key in a peer or in a whole cluster, put together from the answers of `history.history`.
 
 In a cluster, all peers are asked of each group that has had the key's shard: one may have entries that the others have
-compacted, or never got. The groups' operations are put in order by the numbers of the changes that moved the shard,
+compacted, or never got. Entries that several have are replayed only once, unless a log is damaged or forked.
+The groups' operations are put in order by the numbers of the changes that moved the shard,
 so clocks that differ do not mix them up.
 """
 
@@ -9,9 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from heapq import merge
 from itertools import pairwise
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE
@@ -20,11 +22,15 @@ from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
 from shardkv.tools.inspect.ask.reader import Unreadable, read_each
+from shardkv.tools.inspect.ask.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.ask.runs import RunList, may_belong_to_a_load
 from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.ask.skims import agreeing_logs
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
 from shardkv.tools.inspect.configs import Configuration
 from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.judge.write_list import runs_of_peers
+from shardkv.tools.inspect.progress import Progress, part_of, unwatched
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, key_meant
 
@@ -34,15 +40,16 @@ _ON_KEYS = ("put", "delete", "transact", "expire")
 _HANDOVERS = ("freeze", "install", "keep", "revoke")
 
 
-def key_history(path: Path, question: Question) -> KeyHistory:
+def key_history(path: Path, question: Question, progress: Progress = unwatched) -> KeyHistory:
     """The history in the directory of a cluster or of a peer, or at the address of a peer. If it has nothing on the key,
     but on a binary one that is shown like it, then that one's. If it has both, a limit says so. Raises `Failure`."""
     scope = scope_of([path])
 
     def answer(asked: Question) -> KeyHistory:
         if not scope.folders:
-            return peer_history(AtHand(scope.places[0]), asked)
-        return _of_cluster(path, scope.places, [f"{lost.name} is missing or empty" for lost in scope.lost], asked)
+            return peer_history(AtHand(scope.places[0]), asked, progress=progress)
+        limits = [f"{lost.name} is missing or empty" for lost in scope.lost]
+        return _of_cluster(path, scope.places, limits, asked, progress)
 
     found = answer(question)
     if not question.in_hex and key_meant(question.key) != question.key:
@@ -73,17 +80,21 @@ def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
 # --- a cluster -------------------------------------------------------------------------------------------------------
 
 
-def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question: Question) -> KeyHistory:
+def _of_cluster(
+    path: Path, places: Sequence[Path], limits: list[str], question: Question, progress: Progress
+) -> KeyHistory:
     if question.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", UNREACHABLE)
     errors: list[Unreadable] = []
     heads = dict(read_each(lambda place: (place, heading_of(place)), places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
     gids = sorted({head.gid for head in heads.values()})
+    histories = [_history_of(gid, heads) for gid in [gid for gid in gids if gid] or gids]
     groups: dict[int, KeyHistory] = {}
-    for gid in [gid for gid in gids if gid] or gids:
-        if found := _of_group({place: head for place, head in heads.items() if head.gid == gid}, question, errors):
-            groups[gid] = found
+    for number, history in enumerate(histories):
+        of_group = part_of(progress, number, 2 * len(histories))  # the second half is for the runs
+        if answers := _answers(history, heads, question, errors, of_group):
+            groups[history.gid] = _joined(history, heads, answers)
     if not groups:
         raise errors[0] if errors else Unreadable(path, "it has no directory of a peer", UNREACHABLE)
     had = {gid: found for gid, found in groups.items() if found.operations or _latest(found)["state"] != "absent"}
@@ -92,14 +103,31 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     limits += [limit for found in had.values() for limit in found.limits]
     operations = list(_expiring_once(row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))))
     _place_live_copies(operations)
-    writes = None
+    damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
+    answer = KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged)
+    answer.is_borrowed = any(one.is_borrowed for one in had.values())
     if 0 not in groups:
         known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
-        limits += _groups_lacking(known, groups, owner.head["shard"])
-        limits += _name_recoveries(known, operations, owner.head["shard"])
-        writes = runs_of_peers(heads, known, question.shards, key=question.key)
-    damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
-    return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged, writes=writes)
+        answer.limits += _groups_lacking(known, groups, owner.head["shard"])
+        answer.limits += _name_recoveries(known, operations, owner.head["shard"])
+        answer.writes = RunList()
+        if errors or damaged or _may_be_in_a_mass_write(operations, histories):  # damage may hide a batch
+            of_runs = part_of(progress, 1, 2)
+            answer.writes = runs_of_peers(heads, known, question.shards, key=question.key, progress=of_runs)
+    return answer
+
+
+def _may_be_in_a_mass_write(operations: Sequence[Row], groups: Iterable[GroupHistory]) -> bool:
+    """Return whether a delete or a batch has touched the key. A batch of one key is sent as a single put."""
+    if any(map(_is_delete_or_batch, operations)):
+        return True
+    puts = (row for row in operations if row["command"] in ("put", "transact") and "client" in row)
+    return may_belong_to_a_load(groups, [(int(row["client"], 16), row["time_ms"]) for row in puts])
+
+
+def _is_delete_or_batch(operation: Row) -> bool:
+    steps = [step["do"] for step in operation.get("steps", ())]
+    return len(steps) > 1 or "delete" in (operation["command"], *steps)
 
 
 def _place_live_copies(operations: list[Row]) -> None:
@@ -135,28 +163,62 @@ def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
     return state in ("serving", "frozen"), num, state == "serving"
 
 
-def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: list[Unreadable]) -> KeyHistory | None:
-    """What the peers of a group know together. Those that cannot be read add to `errors`."""
-    answers: list[KeyHistory] = []
-    # A current peer has all that was stored when the command began, and all that another one has compacted since. Running
-    # peers go on, so by what is stored now, the last one read would be the only current one.
-    stored = 0
-    labels = labels_of(sorted(heads, key=lambda place: heads[place].last, reverse=True))
-    history = GroupHistory(
-        *next((head.cluster, head.gid) for head in heads.values()), {b: a for a, b in labels.items()}
-    )
-    for place, label in labels.items():
+def _history_of(gid: int, heads: Mapping[Path, PeerSummary]) -> GroupHistory:
+    """Return the history of a group, with its peers in the order in which they are asked."""
+    held = {place: Holdings(head.last.index, head.last.term) for place, head in heads.items() if head.gid == gid}
+    order = reading_order(held)
+    return GroupHistory(heads[order[0]].cluster, gid, {label: place for place, label in labels_of(order).items()})
+
+
+def _answers(
+    history: GroupHistory,
+    heads: Mapping[Path, PeerSummary],
+    question: Question,
+    errors: list[Unreadable],
+    progress: Progress,
+) -> dict[Path, KeyHistory]:
+    """Ask the peers of a group. Those that cannot be read add to `errors`."""
+    answers: dict[Path, KeyHistory] = {}
+    logs_agree = cache(lambda: bool(agreeing_logs(history.places)) and not history.conflicts)
+    for label, place in history.places.items():
         name = label if label != place.name and place.is_dir() else ""
+        twin = _twin(history, place, heads[place], answers) if answers and logs_agree() else None
         try:
-            answers.append(peer_history(AtHand(place, history), question, name))
+            answer = peer_history(AtHand(place, history), question, name, twin, unwatched if answers else progress)
         except Unreadable as error:
             errors.append(error)
             continue
-        stored = max(stored, heads[place].applied.index, answers[-1].head["first"] - 1)
-        if not answers[0].operations and _latest(answers[0])["state"] == "absent":
-            break
-    if not answers:
+        answers[place] = answer
+        if len(answers) == 1 and not answer.operations and _latest(answer)["state"] == "absent":
+            break  # the group has never had the shard
+    return answers
+
+
+def _twin(
+    history: GroupHistory, place: Path, head: PeerSummary, answers: Mapping[Path, KeyHistory]
+) -> KeyHistory | None:
+    """Return the answer that saves the peer at `place` the most work, among those whose logs continue its own."""
+    own = history.shape_at(place)
+    log_fits_state = own is not None and head.base <= head.applied and own.position(head.applied.index) == head.applied
+    if not log_fits_state:  # only its own replay says what is wrong
         return None
+    twins = (
+        answer
+        for other, answer in answers.items()
+        if not answer.damaged and answer.head["last"] >= head.last.index
+        if (log := history.shape_at(other)) and log.holds(head.last)
+    )
+    return min(twins, key=attrgetter("replays_from"), default=None)
+
+
+def _joined(
+    history: GroupHistory, heads: Mapping[Path, PeerSummary], by_place: Mapping[Path, KeyHistory]
+) -> KeyHistory:
+    """Return what the peers of a group know together."""
+    answers = list(by_place.values())
+    # A current peer has all that was stored when the command began, and all that another one has compacted since. Running
+    # peers go on, so by what is stored now, the last one read would be the only current one.
+    stored = max(max(heads[place].applied.index, answer.head["first"] - 1) for place, answer in by_place.items())
     operations = history.join((row for answer in answers for row in answer.operations), _identity, _certainty)
     whole = any(not answer.limits and answer.head["last"] >= stored for answer in answers)
     # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
@@ -172,7 +234,8 @@ def _of_group(heads: Mapping[Path, PeerSummary], question: Question, errors: lis
     ]
     best = max(answers, key=lambda answer: answer.now["at"][1] if answer.now else -1)
     damaged = bool(disputes) or any(answer.damaged for answer in answers)
-    return KeyHistory(best.head, operations, best.present, best.now, [*limits, *disputes], damaged)
+    borrowed = any(answer.is_borrowed for answer in answers)
+    return KeyHistory(best.head, operations, best.present, best.now, limits + disputes, damaged, is_borrowed=borrowed)
 
 
 def _identity(row: Row) -> tuple[int, ...]:

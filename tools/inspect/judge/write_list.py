@@ -15,20 +15,22 @@ from shardkv.tools.common.failure import UNREACHABLE, fail
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.mass_writes import mass_runs_of_key
-from shardkv.tools.inspect.ask.reader import Unreadable, read_each
+from shardkv.tools.inspect.ask.reader import Unreadable, maybe, read_each
 from shardkv.tools.inspect.ask.runs import PAUSE_MS, RunList, WriteRun, list_runs
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
 from shardkv.tools.inspect.configs import Configuration
 from shardkv.tools.inspect.judge.timeline import configurations
+from shardkv.tools.inspect.progress import Progress, unwatched
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import has_no_log
 
-SHOWN = 5
-"""A key's history shows this many of its latest runs, of their nearest neighbours, and of their largest neighbours."""
+SHOWN = 2
+"""Beside its mass writes, a key's history shows this many of its latest runs, of their nearest neighbours, and of their
+largest neighbours."""
 
 
-def write_list(path: Path, prefix: bytes, shards: int | None) -> RunList:
+def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress = unwatched) -> RunList:
     """Return the recent writes to keys that begin with `prefix`, grouped into series by one client, with notes on what is
     missing.
 
@@ -44,16 +46,12 @@ def write_list(path: Path, prefix: bytes, shards: int | None) -> RunList:
     if not any(head.gid for head in heads.values()):
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
     known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
-    found = runs_of_peers(heads, known, shards, prefix=prefix)
-    found.limits += [error.message for error in errors] + [f"{lost.name} is missing or empty" for lost in scope.lost]
-    found.limits += [f"what {other} has: it was not read" for other in (*scope.aside, *scope.beside)]
+    unread = [error.message for error in errors] + [f"{lost.name} is missing or empty" for lost in scope.lost]
+    unread += [f"what {other} has: it was not read" for other in (*scope.aside, *scope.beside)]
+    found = runs_of_peers(heads, known, shards, prefix=prefix, unread=unread, progress=progress)
     found.damaged |= any(error.exit_code != UNREACHABLE for error in errors)
     if not (found.runs or found.damaged or any(ms is not None for ms in found.complete_after.values())):
         fail("; ".join(found.limits) or f"{path}: no log can be read", UNREACHABLE)
-    if not known:
-        found.limits.append("the writes of other groups: no controller was read, so the cluster may have more groups")
-        for run in found.runs:
-            run.whole = False
     return found
 
 
@@ -64,6 +62,8 @@ def runs_of_peers(
     *,
     prefix: bytes = b"",
     key: bytes | None = None,
+    unread: Sequence[str] = (),
+    progress: Progress = unwatched,
 ) -> RunList:
     """Return the recent writes that some peers of one cluster hold, grouped into runs. A run is a series of writes of one
     kind by one client, without a long pause.
@@ -71,6 +71,7 @@ def runs_of_peers(
     `heads` maps the location of each peer to its summary. `known` are the cluster's configurations, oldest first; the last
     one shows which groups should be there. `shards` is the cluster's number of shards, or None to find it on the disk. Only
     writes to keys that begin with `prefix` are listed. If `key` is given, each run also says what it did to that key.
+    `unread` are limits that name the peers which are not among `heads`.
     """
     place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
     groups: dict[int, GroupHistory | None] = {gid: None for gid in (known[-1].shards if known else ()) if gid}
@@ -78,7 +79,8 @@ def runs_of_peers(
         groups[gid] = GroupHistory(head.cluster, gid, {str(at): at for at, one in heads.items() if one.gid == gid})
     controllers = [at for at, one in heads.items() if one.gid == 0]
     names = token_names_of(controllers, head.cluster) if controllers else AtHand(place).token_names
-    found = list_runs(groups, shards or head.shard_count or AtHand(place).shards, prefix=prefix, key=key, names=names)
+    shards = shards or head.shard_count or AtHand(place).shards
+    found = list_runs(groups, shards, prefix=prefix, key=key, names=names, progress=progress)
     for group in filter(None, groups.values()):
         for one, other in group.diverged():
             found.limits.append(f"which history counts: {one} and {other} have committed different entries")
@@ -90,7 +92,22 @@ def runs_of_peers(
         found.limits.append(f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here")
         for run in found.runs:
             run.whole &= (left_ms[gid] or inf) <= run.first_ms - PAUSE_MS
+    found.limits += unread
+    if why := _why_groups_may_be_missing(known, heads):
+        found.limits.append(f"the writes of other groups: {why}, so the cluster may have more groups")
+        for run in found.runs:
+            run.whole = False
     return found
+
+
+def _why_groups_may_be_missing(known: Sequence[Configuration], heads: Mapping[Path, PeerSummary]) -> str:
+    """Return why the configurations may not name all groups, or ""."""
+    if not known:
+        return "no controller was read"
+    newest = {head.gid: place for place, head in sorted(heads.items(), key=lambda item: item[1].last) if head.gid}
+    changes = (num for place in newest.values() for _, num in maybe("disk_end", place).get("nums", ()))
+    latest = max(changes, default=0)
+    return f"the controllers that were read do not know change {latest}" if latest > known[-1].num else ""
 
 
 def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:

@@ -26,6 +26,7 @@ These modules decode entries, and put them into words:
     table            lays entries out as a table for a terminal
     token_names      names the author of an operation, and hides the verifiers of tokens
     scan             extracts what an entry says about leaders, members, moves and configurations
+    sizes            finds the size, the author and the written keys of an operation (`inspect log --stats`)
     key_changes      finds each key's value before and after an operation, for the log browser
 
 These modules answer the questions in `verbs.VERBS`, as do `state`, `entry_source` and `directory`:
@@ -41,6 +42,7 @@ These modules answer the questions in `verbs.VERBS`, as do `state`, `entry_sourc
     survey           collects what the verdict needs to compare this peer with others
     traces           collects the events in the log and the journal, for the timeline and `inspect diff`
     sums             computes checksums of entries, to compare two recent pasts without decoding them
+    skim             checks and fingerprints the records of a log, to compare two logs without decoding them
     outline          summarizes a group's entries and moves without a replay, to rule out lost writes cheaply
     writes           lists the states of each shard and the writes between them (`inspect lost`)
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -73,7 +73,8 @@ class Decoded(NamedTuple):
     why: str = ""
 
 
-def decoded(entry: Entry) -> list[Decoded]:
+@lru_cache(maxsize=1)  # an entry is filtered, replayed and described in turn
+def decoded(entry: Entry) -> Sequence[Decoded]:
     """The operations of a command entry. Raises `CodecError`."""
     return [decoded_operation(operation) for operation in decode_operations(entry.data)]
 
@@ -105,16 +106,21 @@ def showable(entry: Entry, style: Style) -> Entry:
     return entry._replace(data=data)
 
 
-def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
-    """An entry as an object. It has `text`, or `operations` that have it."""
-    entry = showable(entry, style)
-    row: Row = {
+def entry_heading(entry: Entry) -> Row:
+    """Return what every object of an entry begins with."""
+    return {
         "index": entry.id.index,
         "term": entry.id.term,
         "kind": KIND_NAMES[entry.kind],
         "time_ms": entry.time_ms,
         "bytes": len(entry.data),
     }
+
+
+def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
+    """An entry as an object. It has `text`, or `operations` that have it."""
+    entry = showable(entry, style)
+    row = entry_heading(entry)
     if style.raw:
         return {**row, "data": entry.data.hex()}
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -12,6 +12,7 @@ from shardkv.config import shard_of
 from shardkv.ctrler.config_store import TOKENS, unpack_grants
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
+from shardkv.peer.exports import kept_exports
 from shardkv.peer.tokens import Grant
 from shardkv.protocol import AddStep, Command, Expire, Install, InstallChunk, KeyCommand, LiveChunk, Note, Put, Transact
 from shardkv.raftlog.authors import own
@@ -20,6 +21,7 @@ from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.types import Entry
 from shardkv.shard_copy import decode_entries
 from shardkv.store.engine import StoreError
+from shardkv.tools.inspect.progress import reports_at
 from shardkv.tools.inspect.read.describe import Decoded, Style, decoded_operation, describe_operation
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log, open_peer
 from shardkv.tools.inspect.read.entry_source import EntrySource
@@ -32,10 +34,23 @@ from shardkv.tools.inspect.read.wording import ROW, Narrator, outcome_for_keys
 from shardkv.tools.inspect.words import Row, quoted
 
 
-def history(directory: Path, key: str, export: str | None, shards: int | None, in_hex: bool) -> Iterator[Row]:
-    """What happened to a key (in hex): a heading, an object for each operation that touches the key, and last {present,
-    limits, damaged, unknown}: the key in the stored state, and what `Past` says. Raises `StoreError`, `NotThere`."""
-    with open_peer(directory) as peer:
+def history(
+    directory: Path,
+    key: str,
+    export: str | None,
+    shards: int | None,
+    in_hex: bool,
+    known_from: int | None = None,
+    progress: bool = False,
+) -> Iterator[Row]:
+    """Yield what happened to a key (in hex): a heading, an object for each operation that touches the key, and an end.
+
+    The end has `present`, the key in the stored state; `limits`, `damaged` and `unknown`, as of `Past`; `replays_from`, the
+    index from which every entry has a known state; and `stopped_at`, the first index that was left out, or None.
+    Entries from the index `known_from` on may be left out, because another replica has replayed them.
+    With `progress`, it also yields those reports. Raise `StoreError` or `NotThere`.
+    """
+    with open_peer(directory) as peer, ExitStack() as stack:
         here = reach(peer)
         name = bytes.fromhex(key)
         shards = shard_count(peer, shards)
@@ -48,16 +63,34 @@ def history(directory: Path, key: str, export: str | None, shards: int | None, i
         style = Style(in_hex=in_hex, shards=shards if peer.stamp.gid else None, controller=peer.stamp.gid == 0)
         subject = _Subject(name, head["shard"], count, here, style, style.narrator(), directory)
         past = Past(peer, shards, None if export is None else Path(export))
-        steps = past.steps()
+        steps = (step for step in stack.enter_context(closing(past.walk())) if not isinstance(step, Player))
         begun = list(islice(steps, 1))  # now its start is known
         yield head | {"first": here.base.index + 1, "last": here.last, "commit": here.committed, "start": past.start}
-        for step in chain(begun, steps):
-            if isinstance(step, Step):
-                yield from subject.remembered(step) if step.player is None else subject.played(step.player, step.entry)
+        if kept_exports(directory):  # a gap between them is found only on the way
+            known_from = None
+        last_replayed, replays_from, stopped_at = 0, 1, None
+        for done, step in enumerate(chain(begun, steps)):
+            if not isinstance(step, Step):
+                continue
+            index = step.entry.index
+            yield from reports_at(done, done + here.last - index) if progress else ()
+            if step.player is None:
+                yield from subject.remembered(step)
+                continue
+            if index > last_replayed + 1:
+                replays_from = index
+            if known_from is not None and index >= known_from:
+                stopped_at = index
+                break
+            yield from subject.played(step.player, step.entry)
+            last_replayed = index
+        if stopped_at is None and last_replayed < here.last:
+            replays_from = here.last + 1
         limits = past.limits
         if limits and (damage := past_damage(directory)):
             limits.append(damage)
-        yield {"present": present, "limits": limits, "damaged": past.damaged, "unknown": past.unknown}
+        extent = {"unknown": past.unknown, "replays_from": replays_from, "stopped_at": stopped_at}
+        yield {"present": present, "limits": limits, "damaged": past.damaged, **extent}
 
 
 def token_names(directory: Path) -> Row:

@@ -17,8 +17,8 @@ from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, multiline
 
 
 def outcomes_with_values(step: Step, style: Style) -> list[Row | None]:
-    """As `outcomes_of`. If the state is known, an outcome also has `values`: [before, after] for each key of `keys_in`.
-    Each is [version, value, expires_ms], or the reason why there is none."""
+    """As `outcomes_of`. If the state is known, an outcome has only `text` and `values`: [before, after] for each key of
+    `keys_in`. Each is [version, value, expires_ms], or the reason why there is none."""
     if (player := step.player) is None:
         return outcomes_of(step)
     player.go_to(step.entry)
@@ -30,7 +30,7 @@ def outcomes_with_values(step: Step, style: Style) -> list[Row | None]:
         if command is None and style.salt is not None and outcome["code"] != "OK":
             outcome["text"] = f"refused: {outcome['code']}"  # the reason may quote the command
         after = _values(player, keys, step.entry.time_ms, style)
-        found.append(outcome | {"fields": [], "values": list(zip(before, after, strict=True))})
+        found.append({"text": outcome["text"], "values": list(zip(before, after, strict=True))})
     player.settle()
     return found
 

@@ -8,7 +8,7 @@ are known that a session still remembers. `Past.limits` says where that is so, a
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,10 +18,9 @@ from typing import NamedTuple
 from shardkv.config import shard_of
 from shardkv.machine.shards import ShardRecord, scope_of
 from shardkv.peer.first_format import is_old_peer
-from shardkv.protocol import Command, Expire, GroupCommand, Identify, KeyCommand, RaiseFloor, Transact
-from shardkv.raftlog import sessions
+from shardkv.protocol import Command, Expire, GroupCommand, Identify, KeyCommand, Put, RaiseFloor, Transact
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.machine import Operation, SessionRefusal
+from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
@@ -340,7 +339,7 @@ def outcomes_of(step: Step) -> list[Row | None]:
     return found
 
 
-def operations_of(entry: Entry) -> list[Decoded]:
+def operations_of(entry: Entry) -> Sequence[Decoded]:
     """The operations of an entry. If it cannot be decoded, its clients got an error, and it has none."""
     with suppress(CodecError):
         return decoded(entry) if entry.kind is EntryKind.COMMAND else []
@@ -349,10 +348,11 @@ def operations_of(entry: Entry) -> list[Decoded]:
 
 def played(player: Player, operation: Operation, command: Command | None) -> Row:
     """Apply an operation. Returns its outcome: {effect, code, fields, tick, told_by, text}."""
-    before = _record(player, command)
-    effect = _effect_of_session(player, operation)
+    always_changes = isinstance(command, (Put, Expire))  # unless it is refused
+    before = None if always_changes else _record(player, command)
+    effect = player.effect_of_session(operation)
     reply = reply_row(player.do(operation), 1 if command is None else ok_fields(command))
-    changed = isinstance(command, Expire) or _record(player, command) != before
+    changed = always_changes or _record(player, command) != before
     if changed and isinstance(command, KeyCommand):  # the change may only be that it has found a key expired
         changed = reply["code"] == "OK" and (
             not isinstance(command, Transact) or has_written(command, reply["fields"][0])
@@ -373,20 +373,6 @@ def _record(player: Player, command: Command | None) -> ShardRecord | list[Shard
     if shard is None or shard >= count:
         return None
     return player.machine.record(player.view, shard)._replace(time_ms=0)
-
-
-def _effect_of_session(player: Player, operation: Operation) -> str | None:
-    """What its session does with an operation: "duplicate", "refused", or None if it lets it pass."""
-    scope = player.machine.scope(player.view, operation.command) if operation.client else None
-    if scope is None:
-        return None
-    match sessions.lookup(player.view, scope, operation):
-        case sessions.Replay():
-            return "duplicate"
-        case SessionRefusal():
-            return "refused"
-        case _:
-            return None
 
 
 def remembered(later: View, operation: Operation, command: Command | None) -> Row | None:

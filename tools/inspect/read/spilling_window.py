@@ -29,8 +29,8 @@ def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[Window]
     yielded `Window` gives the peer's log entries, and can restore its state as of an earlier entry. `shards` is the
     cluster's number of shards, or None to find it on the disk.
 
-    Unlike with `open_window`, the caller may create only one `Player` (the object that applies entries to a restored
-    state), and must call the window's `limit_memory` between entries.
+    Unlike with `open_window`, the caller may have only one `Player` at a time,
+    and must call the window's `limit_memory` between entries.
     """
     _ = peer.log
     shards = shard_count(peer, shards)
@@ -48,9 +48,10 @@ class SpillingWindow(Window):
 
     def __init__(self, peer: OpenPeer, view: View, shards: int | None, stack: ExitStack) -> None:
         super().__init__(peer, view, shards)
-        self._stack, self._file = stack, stack.enter_context(TemporaryFile(buffering=0))  # noqa: SIM115
+        self._file = stack.enter_context(TemporaryFile(buffering=0))  # noqa: SIM115
         self._places: dict[Checkpoint, list[tuple[int, int, int]]] = {}
         self._changes: _ChangesOnDisk | None = None
+        self._database = stack.enter_context(ExitStack())
 
     def _put_away(self, piece: Piece) -> Piece:
         places = self._places[piece.after] = []
@@ -68,6 +69,7 @@ class SpillingWindow(Window):
         return piece._replace(frames=[(kind, os.pread(self._file.fileno(), size, at)) for kind, size, at in places])
 
     def _overlay(self, state: Readable) -> Overlay:
+        self._database.close()  # that of the previous player
         self._changes = _ChangesOnDisk(state)
         return Overlay(self._changes)
 
@@ -78,10 +80,10 @@ class SpillingWindow(Window):
         if state.size_bytes <= MEMORY_BYTES:
             return
         if self._changes.engine is None:
-            path = Path(self._stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-"))) / "changes"
+            path = Path(self._database.enter_context(TemporaryDirectory(prefix="shardkv-inspect-"))) / "changes"
             tables = ["meta", *map(_own, self._changes.tables)]
             LmdbEngine.create(path, tables, self._peer.stamps["state"], lambda _: None)
-            self._changes.engine = self._stack.enter_context(closing(LmdbEngine.open(path, tables, None)))
+            self._changes.engine = self._database.enter_context(closing(LmdbEngine.open(path, tables, None)))
         state.freeze()
         with self._changes.engine.write() as txn:
             for table, layer in state.frozen.items():

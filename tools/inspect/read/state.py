@@ -23,7 +23,7 @@ from shardkv.machine.reasons import worded
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
-from shardkv.raftlog.sessions import SESSIONS, BadSession, Session, Sessions, counters, decode_session
+from shardkv.raftlog.sessions import SESSIONS, BadSession, Replay, Session, Sessions, counters, decode_session
 from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
@@ -114,10 +114,20 @@ class Player:
             return []  # its clients got an error, and it had no effect
 
     def do(self, operation: Operation) -> bytes:
-        """Apply one operation of the entry at `at`. Returns the encoded reply."""
+        """Apply one operation of the entry at `at`. Returns the encoded reply.
+
+        The view shows its rows and its shard's record at once, but its session only after `settle`.
+        """
         reply = self._sessions.apply(operation, AppliedAt(self.at, self._time_ms, self._level))
-        self._sessions.settle()
+        self.machine.settle(self._overlay)
         return reply
+
+    def effect_of_session(self, operation: Operation) -> str | None:
+        """Return what its session would do with an operation: "duplicate", "refused", or None to let it pass."""
+        verdict = self._sessions.verdict(operation)
+        if verdict is None:
+            return None
+        return "duplicate" if isinstance(verdict, Replay) else "refused"
 
     def do_all(self, operations: Sequence[Operation]) -> None:
         """`do` for each, without their replies. It is faster, because records and sessions are written only once."""
@@ -127,8 +137,9 @@ class Player:
         self._sessions.settle()
 
     def settle(self) -> None:
-        """Limit the memory that is used. Call it between entries. Raises `StoreError` if there is too much and no
-        `spill`."""
+        """Write the sessions, and limit the memory that is used. Call it between entries. Raises `StoreError` if there is
+        too much and no `spill`."""
+        self._sessions.settle()
         if self._spill is None:
             if self._bounded and self._overlay.size_bytes > OVERLAY_BYTES_MAX:
                 raise StoreError(

@@ -20,7 +20,7 @@ CLIENT_SHOWN = 6
 _COLUMNS = re.compile(r"[ \d!~:.-]+ ")
 _DISPENSABLE = [re.compile(one) for one in (r"shard \d+", r"\[\w+#\d+\]", "by the operator")]
 _FATES = {"no": "[never committed]", "unknown": "[not known to be committed]"}
-_DATE = re.compile(r"^-- (\d{4}-\d\d-\d\d)\n", re.MULTILINE)
+_DATE = re.compile(r"-- (?<=^-- )(\d{4}-\d\d-\d\d)\n", re.MULTILINE)  # with ^ first, the search is many times slower
 
 
 class Table:

@@ -6,21 +6,23 @@ was a client's retry, counts nothing. `shardkv.tools.inspect.ask.runs` groups th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing
 from functools import cache, partial
-from itertools import chain, takewhile
 from pathlib import Path
 
 from shardkv.config import shard_of
 from shardkv.machine.shards import scope_of
 from shardkv.machine.versioned import ROWS, decode_row
-from shardkv.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact
+from shardkv.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, prefixes
 from shardkv.raftlog.machine import Operation
+from shardkv.raftlog.storage import check_level
 from shardkv.raftlog.types import Entry
 from shardkv.store.overlay import Overlay
+from shardkv.tools.inspect.progress import reports_at
 from shardkv.tools.inspect.read.describe import decoded_operation, keys_in
 from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.past import operations_of
+from shardkv.tools.inspect.read.past import operations_of, reach_in
 from shardkv.tools.inspect.read.spilling_window import open_spilling_window
 from shardkv.tools.inspect.read.state import Player, need_shards
 from shardkv.tools.inspect.read.token_names import token_name
@@ -29,6 +31,10 @@ from shardkv.tools.inspect.words import Row
 
 PAGE_ROWS = 1000
 """An object of the answer ends after about this many rows."""
+UNDO_SPEEDUP = 8
+"""Undoing the writes of an entry is at least about so many times as fast as replaying it."""
+
+(_TRANSACTION,) = prefixes(lambda kind: kind.cls is Transact)
 
 
 def write_counts(
@@ -40,6 +46,7 @@ def write_counts(
     prefix: str,
     key: str | None,
     around: tuple[int, int] | None,
+    progress: bool = False,
 ) -> Iterator[Row]:
     """Replay the log of the peer in `directory`, and count how many keys each operation has created, overwritten and
     removed. Only keys that begin with `prefix` count, and only entries after the index `after` and up to the index `last`.
@@ -51,39 +58,99 @@ def write_counts(
     `shards` is the cluster's number of shards, or None to find it on the disk. If `key` is given, each row also says what
     the operation did to that key. `prefix` and `key` are in hex. `names` maps the ids of access tokens to their names, to
     say who wrote. `around` is a first and a last time in ms: it asks for a quick look at the batches and deletes between
-    them, which may leave out other writes. Raises `StoreError` if the peer's data cannot be read.
+    them, which may leave out other writes. With `progress`, it also yields those reports.
+    Raises `StoreError` if the peer's data cannot be read.
     """
     wanted, watched = bytes.fromhex(prefix), None if key is None else bytes.fromhex(key)
     author = cache(partial(token_name, directory=directory, earlier=names))
-    with open_peer(directory) as peer, open_spilling_window(peer, shards) as window:
+    with (
+        open_peer(directory) as peer,
+        open_spilling_window(peer, shards) as window,
+        closing(_Replay(window, last)) as replay,
+    ):
         start = max(after, _start(window, after, around))
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
         start_ms = 0 if start == after or around else window.time_ms or next(times, None)
-        end = start
-        entries: Iterator[Entry] = (entry for entry in window.entries(start + 1, last) if (end := entry.index))
-        if around:
-            entries = takewhile(lambda entry: entry.time_ms <= around[1], entries)
-        if first := next((one for one in entries if wanted in one.data and (not around or _may_be_mass(one))), None):
-            with window.player_at(first.index - 1) as player:
-                rows, term = list[list[object]](), first.id.term
-                for entry in chain([first], entries):
-                    need_shards(peer, shards, entry)
-                    window.limit_memory(player.view)
-                    if entry.time_ms and term < (term := entry.id.term):  # a term's first entry has no time
-                        rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
-                    if wanted not in entry.data:
-                        player.play(entry)
-                        continue
-                    for operation in player.go_to(entry):
-                        if found := _apply(player, operation, wanted, watched):
-                            rows.append(
-                                [entry.time_ms, *found[:2], operation.client, author(operation.token), *found[2:]]
-                            )
-                    if len(rows) >= PAGE_ROWS:
-                        yield {"rows": rows}
-                        rows = []
+        end, term = start, 0  # the term stays 0 until the first entry of interest
+        rows: list[list[object]] = []
+        for entry in window.entries(start + 1, last):
+            if around and entry.time_ms > around[1]:
+                break
+            end = entry.index
+            yield from reports_at(end - start, last - start) if progress else ()
+            if not term and (wanted not in entry.data or (around and not _may_be_mass(entry))):
+                continue
+            term = term or entry.term
+            need_shards(peer, shards, entry)
+            check_level(entry)
+            if entry.time_ms and term < entry.term:  # a term's first entry has no time
+                term = entry.term
+                rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
+            if wanted in entry.data:
+                rows += _counted(replay.before(entry.index), entry, wanted, watched, author)
+            if len(rows) >= PAGE_ROWS:
                 yield {"rows": rows}
+                rows = []
+        yield {"rows": rows}
         yield {"start": start, "start_ms": start_ms, "end": last if around else end}
+
+
+def batches(directory: Path, after: int, since_ms: int, until_ms: int) -> Iterator[Row]:
+    """Yield {client, time_ms} for the batches of puts between two times and after an index, without a replay.
+
+    Raise `StoreError` if an entry cannot be read.
+    """
+    with open_peer(directory) as peer, open_spilling_window(peer, None) as window:
+        for entry in window.entries(_start(window, after, None) + 1, reach_in(window.view).last):
+            if since_ms <= entry.time_ms <= until_ms and _TRANSACTION in entry.data:
+                for operation, command, _ in operations_of(entry):
+                    if isinstance(command, Transact) and _kind(command)[0] == "load":
+                        yield {"client": operation.client, "time_ms": entry.time_ms}
+
+
+class _Replay:
+    """The states before some entries of a window, up to the index `last`. It skips long stretches between them."""
+
+    def __init__(self, window: Window, last: int) -> None:
+        self._window, self._last = window, last
+        self._player: Player | None = None
+        self._following: Iterator[Entry] = iter(())
+        self._stack = ExitStack()
+
+    def before(self, index: int) -> Player:
+        """Return a player with the state before this entry, which is later than the last one asked for."""
+        player = self._player
+        if player is None or self._is_faster_to_undo(player.at.index, index - 1):
+            self.close()
+            player = self._player = self._stack.enter_context(self._window.player_at(index - 1))
+            self._following = self._window.entries(index, self._last)
+        self._window.limit_memory(player.view)
+        while player.at.index < index - 1:
+            entry = next(self._following)
+            if entry.index > player.at.index:  # the caller has applied the others
+                player.play(entry)
+                self._window.limit_memory(player.view)
+        return player
+
+    def _is_faster_to_undo(self, reached: int, wanted: int) -> bool:
+        """Compare a replay from `reached` with undoing the stored state back to the last flush before `wanted`."""
+        if reached == wanted:
+            return False
+        flushed = self._window.start_for(wanted).index
+        return reached < flushed <= wanted and (flushed - reached) * UNDO_SPEEDUP > self._last - flushed
+
+    def close(self) -> None:
+        """Close the player."""
+        self._stack.close()
+
+
+def _counted(
+    player: Player, entry: Entry, prefix: bytes, watched: bytes | None, author: Callable[[bytes | None], str]
+) -> Iterator[list[object]]:
+    """Apply an entry, and yield a row for each operation that has changed keys with the prefix."""
+    for operation in player.go_to(entry):
+        if found := _apply(player, operation, prefix, watched):
+            yield [entry.time_ms, *found[:2], operation.client, author(operation.token), *found[2:]]
 
 
 def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:

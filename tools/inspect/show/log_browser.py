@@ -47,7 +47,7 @@ def log_browser(
     limits: list[str] = []
     log = ClusterLog(list(logs), None, {place: trace.name for place, trace in logs.items()}, limits.append)
     groups = len({trace.gid for trace in traces} - {0}) or 1
-    rows = log.entries("page", ALL_ENTRIES | hidden | {"outcomes": True, "tail": OPERATIONS_MAX // groups})
+    rows = log.entries("page", ALL_ENTRIES | hidden | {"outcomes": True, "tail": OPERATIONS_MAX // groups}, _encoded)
     entries, counts = _newest(rows, CHARS_MAX // groups)
     for gid, total in sorted(log.totals.items()):
         if total > counts[gid]:
@@ -71,13 +71,19 @@ def log_browser(
     return Widget("Log entries", markup.replace("PACKED_DATA", packed)), forks
 
 
+def _encoded(row: Row) -> Row:
+    """Encode an entry as the page's script reads it."""
+    fields = (row[name] for name in ("gid", "index", "term", "time_ms", "fate", "forked", "peers"))
+    text = json.dumps([*fields, list(_operations(row))], separators=(",", ":"))
+    return {"gid": row["gid"], "time_ms": row["time_ms"], "text": text}
+
+
 def _newest(rows: Iterable[Row], chars: int) -> tuple[list[str], Counter[int]]:
     """The entries as JSON, at most so many characters of each group, and how many entries that is."""
     kept: dict[int, deque[tuple[int, str]]] = defaultdict(deque)
     sizes: Counter[int] = Counter()
     for number, row in enumerate(rows):
-        gid, fields = row["gid"], (row[name] for name in ("index", "term", "time_ms", "fate", "forked", "peers"))
-        text = json.dumps([gid, *fields, list(_operations(row))], separators=(",", ":"))
+        gid, text = row["gid"], row["text"]
         kept[gid].append((number, text))
         sizes[gid] += len(text)
         while sizes[gid] > chars:

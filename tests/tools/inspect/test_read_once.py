@@ -1,0 +1,70 @@
+"""Entries that several replicas have are decoded and replayed once, and that hides no damage and no fork."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from shardkv.protocol import Put
+from shardkv.raftlog.storage import LOG_TABLES, index_key
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.demos.stories import flip_bit
+from shardkv.tools.inspect.read import history, traces
+from tests.tools.inspect.helpers import contents, in_this_process, run
+from tests.tools.inspect.made import Made, command, commands
+from tests.tools.inspect.played_peer import make_past
+
+
+def asked(*words: object) -> tuple[int, list[dict]]:
+    with in_this_process():
+        code, out, _ = run(*words, "--json")
+    return code, [json.loads(line) for line in out.splitlines()]
+
+
+def replicas(folder: Path) -> list[Path]:
+    past = make_past(1)
+    return [past.write(folder, 10, past.last, peer=peer) for peer in range(3)]
+
+
+@pytest.mark.parametrize("compacted", [(0, 0, 0), (20, 10, 0), (10, 0, 20)])
+def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, compacted: tuple[int, ...]) -> None:
+    past = make_past(1)
+    peers = [past.write(tmp_path, base or 5, past.last, base, peer) for peer, base in enumerate(compacted)]
+    _, *expected, _ = asked("history", peers[compacted.index(0)], "a")[1]
+    replayed, played = [], history._Subject.played
+    monkeypatch.setattr(history._Subject, "played", lambda *args: replayed.append(args[-1].index) or played(*args))
+    code, (_, *found, end) = asked("history", tmp_path, "a")
+    assert sorted(replayed) == list(range(1, past.last + 1))
+    assert [(one["index"], one["outcome"]) for one in found] == [(one["index"], one["outcome"]) for one in expected]
+    assert code == 0 and not any("compacted" in limit for limit in end["limits"])
+
+
+def test_equal_logs_are_compared_without_decoding_them(tmp_path: Path, monkeypatch) -> None:
+    names = [peer.name for peer in replicas(tmp_path)]
+    monkeypatch.delattr(traces, "trace")
+    code, rows = asked("log", tmp_path, "--last", 2)
+    assert (code, [(row["index"], row["peers"]) for row in rows]) == (0, [(32, names), (33, names)])
+
+
+@pytest.mark.parametrize("damage", ["flipped", "missing"])
+def test_an_old_damaged_entry_of_the_last_replica_is_reported(tmp_path: Path, damage: str) -> None:
+    last = replicas(tmp_path)[-1]
+    if damage == "flipped":
+        flip_bit(last / "log", "entries", *contents(last)["log", "entries"][5])
+    else:
+        log = LmdbEngine.open(last / "log", LOG_TABLES, None)
+        with log.write() as txn:
+            txn.delete("entries", index_key(6))
+        log.close()
+    assert asked("log", tmp_path, "--last", 1)[0] == 1
+    code, rows = asked("history", tmp_path, "a")
+    assert code == 1 and rows[-1]["limits"][0].startswith("server-1-2: entry 6 cannot be read")
+
+
+def test_a_fork_within_a_term_is_found_although_the_logs_end_alike(tmp_path: Path) -> None:
+    for peer, value in enumerate((b"one", b"two")):
+        Made(peer, [command(2, 2, Put(b"key", value)), *commands(3, 300, 2)], 300).write(tmp_path)
+    rows = asked("log", tmp_path, "--to", 2, "--last", 2)[1]
+    assert [(row["forked"], row["peers"]) for row in rows] == [(True, ["server-1-0"]), (True, ["server-1-1"])]

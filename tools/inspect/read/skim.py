@@ -1,0 +1,48 @@
+"""Check the records of a log against their checksums, and fingerprint them, without decoding them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from zlib import crc32
+
+from shardkv.raftlog.codec import read_head
+from shardkv.raftlog.storage import CorruptLog, index_key
+from shardkv.store.engine import Engine
+from shardkv.tools.inspect.digests import DIGEST_BYTES
+from shardkv.tools.inspect.read.directory import open_log
+from shardkv.tools.inspect.read.entry_source import EntrySource
+from shardkv.tools.inspect.read.readable import BATCH, indexes
+from shardkv.tools.inspect.read.survey import log_shape
+from shardkv.tools.inspect.read.traces import heading
+from shardkv.tools.inspect.words import Row
+
+
+def skim(directory: Path) -> Iterator[Row]:
+    """Yield the heading of a trace, then {first, last, term, digests} for consecutive entries, and last `EntrySource.reach`.
+
+    The digests can be compared only with those of another skim. Raise `StoreError` at a damaged or missing record.
+    """
+    with open_log(directory) as peer:
+        yield heading(peer) | {"shape": asdict(log_shape(peer))}
+        with peer.log.read() as txn:
+            low, high = indexes(txn)
+        for first in range(low, high + 1, BATCH):
+            yield from _runs(peer.log, first, min(first + BATCH, high + 1))
+        yield EntrySource(peer, to_read=False).reach()
+
+
+def _runs(log: Engine, first: int, stop: int) -> Iterator[Row]:
+    with log.read() as txn:
+        records = txn.scan("entries", index_key(first), index_key(stop))
+        # A record is an array whose first item is the term.
+        found = [(read_head(record, 1)[1], crc32(record).to_bytes(DIGEST_BYTES)) for _, record in records]
+    if len(found) != stop - first:
+        raise CorruptLog(f"log/entries lacks some of the records {first}..{stop - 1}")
+    for term, of_term in groupby(found, key=itemgetter(0)):
+        digests = [digest for _, digest in of_term]
+        yield {"first": first, "last": first + len(digests) - 1, "term": term, "digests": b"".join(digests).hex()}
+        first += len(digests)
