@@ -8,6 +8,7 @@ import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, get_args
@@ -189,9 +190,12 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 @click.option("--raw", is_flag=True, help="Show the data of the entries in hex, not decoded.")
 @click.option("--redact", is_flag=True, help="Show a salted hash instead of each key and value.")
 @click.option("--count", is_flag=True, help="Only count the entries, by kind.")
+@click.option("--stats", is_flag=True, help="Only sum up: by kind, author, prefix and key, and the largest entries.")
 @click.option("--format", "form", type=click.Choice(FORMS), default="table", help="The output.  [default: table]")
 @click.option("--json", "as_json", is_flag=True, help="The same as --format jsonl.")
-def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, as_json: bool, **rest: Any) -> None:
+def log(
+    directory: Path, gid: int | None, redact: bool, count: bool, stats: bool, form: str, as_json: bool, **rest: Any
+) -> None:
     """Show the log of a cluster or of a peer in words, one operation a line.
 
     Of a cluster, it shows each entry that some disk has once: each group in the order of its log, and the groups merged by
@@ -214,25 +218,24 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
     ... text outcome}] | leader boot text | voters learners level text | data (with --raw). outcome is as of `history`.
     Of a cluster also: gid peers (that have it) forked fate (committed: yes no unknown) operations [{by}].
     With --count: one object {kind: number}.
+    With --stats: one object: entries bytes operations uncommitted forked limits [text] largest [{gid index term time_ms
+    bytes operations}], and kinds authors prefixes keys, each {rows [{name operations bytes}] more error (0 if exact)}.
     --format diag: each record in CBOR's diagnostic notation: [term, index, kind, version, time_ms, data].
     """
-    if redact and (rest["in_hex"] or rest["raw"] or form == "diag"):
-        raise click.UsageError("--redact does not go with --hex, --raw and --format diag")
-    if rest["machine"] is not None and (is_address(directory) or ":" not in rest["machine"]):
-        raise click.UsageError("--machine is MODULE:CLASS, and needs the peer's directory")
-    if rest["outcomes"] and (redact or count or rest["raw"] or rest["machine"] or form == "diag"):
-        raise click.UsageError("--outcomes does not go with --redact, --count, --raw, --machine and --format diag")
+    _check_options(directory, form, rest, redact=redact, count=count, stats=stats)
     form = "jsonl" if as_json and form == "table" else form
-    wanted, scope = (
-        _conditions(rest, directory) | {"salt": os.urandom(16).hex() if redact else None},
-        scope_of([directory]),
-    )
+    wanted = _conditions(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
+    scope = scope_of([directory])
+    if gid is not None and not scope.folders:
+        raise click.UsageError("--group needs the directory of a cluster")
+    if stats:
+        from shardkv.tools.cli.inspect.log_stats import show_stats  # which takes long to load
+
+        sys.exit(show_stats(directory, gid, wanted, as_json=form != "table"))
     counts: Counter[str] = Counter()
     if scope.folders:
         found = [*peer_places([directory], reads_old=True), *scope.aside]
         worst, limits = _cluster_log(found, gid, "count" if count else form, wanted, counts)
-    elif gid is not None:
-        raise click.UsageError("--group needs the directory of a cluster")
     else:
         worst, limits = 0, _peer_log(AtHand(directory), "count" if count else form, wanted, counts)
     if count and form in ("json", "jsonl"):
@@ -246,6 +249,20 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
             Screen().text(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
         )
     sys.exit(worst)
+
+
+def _check_options(directory: Path, form: str, rest: Row, *, redact: bool, count: bool, stats: bool) -> None:
+    """Raise `UsageError` for options of `log` that do not go together."""
+    if redact and (rest["in_hex"] or rest["raw"] or form == "diag"):
+        raise click.UsageError("--redact does not go with --hex, --raw and --format diag")
+    if rest["machine"] is not None and (is_address(directory) or ":" not in rest["machine"]):
+        raise click.UsageError("--machine is MODULE:CLASS, and needs the peer's directory")
+    if rest["outcomes"] and (redact or count or rest["raw"] or rest["machine"] or form == "diag"):
+        raise click.UsageError("--outcomes does not go with --redact, --count, --raw, --machine and --format diag")
+    if stats and (redact or count or rest["outcomes"] or rest["raw"] or rest["machine"] or form == "diag"):
+        raise click.UsageError(
+            "--stats does not go with --redact, --count, --outcomes, --raw, --machine and --format diag"
+        )
 
 
 _IN_TRANSACTIONS = {
@@ -290,26 +307,35 @@ def _cluster_log(
 
     if form == "diag":
         raise click.UsageError("--format diag needs the directory of a peer")
-    whole, table, screen = ClusterLog(found, gid), Table(), Screen(whole=wanted["in_hex"] or wanted["raw"])
-    rows: Iterable[Row] = whole.entries("jsonl" if "json" in form else "brief", wanted | {"limit": None})
+    whole, screen = ClusterLog(found, gid), Screen(whole=wanted["in_hex"] or wanted["raw"])
+    read_as = "jsonl" if "json" in form else "brief"
+    rows: Iterable[Row] = whole.entries(read_as, wanted | {"limit": None}, partial(_as_text, form))
 
     def lines() -> Iterator[str]:
         for row in islice(rows if wanted["tail"] is None else deque(rows, wanted["tail"]), wanted["limit"]):
             if form == "table" and not counts:
                 yield f"group{HEADER}"
             counts[row["kind"]] += 1
-            if form == "table":
-                for operation in row.get("operations", ()):
-                    if not is_token_or_operator(operation["by"]):
-                        del operation["by"]  # it would be the same on most lines
-                yield screen.text(table.lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}"))
-            elif form != "count":
-                yield json.dumps(row)
+            yield screen.text(row["text"]) if form == "table" else row["text"]
 
     _write(lines(), form)
     for limit in whole.limits:
         click.echo(screen.text(safe(f"-- {limit}")), err=form != "table")
     return whole.worst, whole.limits
+
+
+def _as_text(form: str, row: Row) -> Row:
+    """Reduce an entry of a cluster's log to {kind, time_ms, text}."""
+    text = ""
+    if form == "table":
+        for operation in row.get("operations", ()):
+            if not is_token_or_operator(operation["by"]):
+                del operation["by"]  # it would be the same on most lines
+        # The line before it is not known yet. So each gets its date, and the screen drops the repeated ones.
+        text = Table().lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}")
+    elif form != "count":
+        text = json.dumps(row)
+    return {"kind": row["kind"], "time_ms": row["time_ms"], "text": text}
 
 
 def _counted(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:

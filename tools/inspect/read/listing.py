@@ -29,6 +29,7 @@ from shardkv.tools.inspect.read.describe import (
     decoded,
     describe,
     diagnostic,
+    entry_heading,
     keys_in,
     showable,
 )
@@ -36,6 +37,7 @@ from shardkv.tools.inspect.read.directory import OpenPeer, open_log
 from shardkv.tools.inspect.read.entry_source import EntrySource
 from shardkv.tools.inspect.read.readable import Gap, members_before
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
+from shardkv.tools.inspect.read.sizes import operation_sizes
 from shardkv.tools.inspect.read.table import HEADER, Table
 from shardkv.tools.inspect.read.token_names import token_name
 from shardkv.tools.inspect.read.wording import Narrator, change_of_members, outcome_for_keys
@@ -210,7 +212,8 @@ def log(
 ) -> Iterator[Row]:
     """The wanted entries as text. `options` are the fields of `Wanted` and the arguments of `style_of`. `form` is table,
     jsonl, json (the same as jsonl), diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and
-    values in the outcomes), or count for no text. With `outcomes`, each operation has its outcome. With `kept`, compacted
+    values in the outcomes), sizes (JSON with `operation_sizes`),
+    or count for no text. With `outcomes`, each operation has its outcome. With `kept`, compacted
     entries come from the kept past.
 
     First comes {first, last, readers, heading}: the indexes to look at, how many processes should share them, and the
@@ -331,7 +334,17 @@ class _Writer:
                 lines, counts, size = [], Counter(), 0
         yield {"text": "\n".join(lines), "counts": counts, "shown": shown, "through": end, "more": False}
 
+    def _sizes(self, entry: Entry) -> Row:
+        wanted, style = self._wanted, self._style
+        operations: Iterable[Decoded] = ()
+        with suppress(CodecError):
+            operations = decoded(entry) if entry.kind is EntryKind.COMMAND else ()
+        sizes = [operation_sizes(one, style, wanted.wants) for one in operations if wanted.fits(one, style)]
+        return entry_heading(entry) | {"sizes": sizes}
+
     def _text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
+        if self._form == "sizes":
+            return self._encode(self._sizes(entry))
         if self._form == "diag":
             return diagnostic(showable(entry, self._style), in_hex=self._style.in_hex or self._style.raw)
         row = describe(entry, self._style, self._narrator)

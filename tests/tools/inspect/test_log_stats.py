@@ -1,0 +1,98 @@
+"""`inspect log --stats` adds up what was written, and says when a sum is an estimate."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from shardkv.protocol import Check, Delete, GetStep, Put, SetStep, Transact, encode_command
+from shardkv.tools.demos.stories import flip_bit
+from shardkv.tools.inspect.judge import log_stats
+from tests.tools.inspect.helpers import contents, in_this_process, run
+from tests.tools.inspect.made import NOON_MS, Made, command
+
+PUTS = [Put(b"user/ann/mail", b"12345"), Put(b"user/bob", b"1"), Put(b"\x1b[2J", b"")]
+BATCH = Transact(
+    (Check(b"checked", 0),), (GetStep(b"read"), SetStep(b"job:1", bytes(500)), SetStep(b"user/bob", b"22"))
+)
+ENTRIES = [command(2, 2, *PUTS), command(3, 2, BATCH), command(4, 2, Delete(b"user/bob"))]
+
+
+@pytest.fixture
+def folder(tmp_path: Path):
+    for peer in range(3):
+        Made(peer, ENTRIES[:2] if peer else ENTRIES, 3).write(tmp_path)
+    with in_this_process():
+        yield tmp_path
+
+
+def stats(*words: object, code: int = 0) -> dict:
+    found = run("log", *words, "--stats", "--json")
+    assert found[0] == code, found
+    return json.loads(found[1])
+
+
+def sums(table: dict) -> list[tuple]:
+    return [tuple(row.values()) for row in table["rows"]]
+
+
+@pytest.mark.parametrize("place", [".", "server-1-0"])
+def test_each_operation_counts_once_and_a_read_is_no_write(folder: Path, place: str) -> None:
+    found = stats(folder / place)
+    assert (found["entries"], found["operations"], found["uncommitted"]) == (4, 5, 1)
+    put_bytes = sum(len(encode_command(put)) for put in PUTS)
+    assert sums(found["kinds"])[:2] == [("transact", 1, len(encode_command(BATCH))), ("put", 3, put_bytes)]
+    assert sums(found["authors"]) == [("unknown", 5, sum(size for _, _, size in sums(found["kinds"])))]
+    assert sums(found["prefixes"]) == [("job:", 1, 505), ("user/", 4, 45), ("", 1, 4)]
+    assert sums(found["keys"])[0] == ("user/bob", 3, 27)
+    assert [found["largest"][0][name] for name in ("gid", "index", "bytes")] == [1, 3, len(ENTRIES[1].data)]
+    text = run("log", folder / place, "--stats")[1]
+    assert all(line.isprintable() for line in text.split("\n")) and "estimate" not in text
+
+
+@pytest.mark.parametrize("place", [".", "server-1-0"])
+def test_the_filters_of_the_log_choose_what_counts(folder: Path, place: str) -> None:
+    assert sums(stats(folder / place, "--prefix", "user/")["prefixes"]) == [("user/", 3, 27), ("user/ann/", 1, 18)]
+    operations = {
+        "--kind put": 3,
+        "--key user/bob": 3,
+        "--last 2": 2,
+        "--limit 2": 3,
+        f"--since {NOON_MS + 40}ms": 1,
+        "--term 9": 0,
+    }
+    assert {words: stats(folder / place, *words.split())["operations"] for words in operations} == operations
+
+
+@pytest.mark.parametrize("place", [".", "server-1-0"])
+def test_damage_is_named_beside_the_sums(folder: Path, place: str) -> None:
+    peer = folder / "server-1-0"
+    flip_bit(peer / "log", "entries", *contents(peer)["log", "entries"][1])
+    found = stats(folder / place, code=1)
+    assert "entry 2 cannot be read" in found["limits"][0] and found["operations"] == (5 if place == "." else 2)
+
+
+def test_an_estimate_is_called_one(folder: Path, monkeypatch) -> None:
+    monkeypatch.setattr(log_stats, "NAMES_MAX", 3)
+    assert "an estimate: each one, listed or not, may have up to 1 more writes" in run("log", folder, "--stats")[1]
+
+
+def test_keys_are_not_shown_to_somebody_who_asks_to_redact_them(folder: Path) -> None:
+    assert run("log", folder, "--stats", "--redact")[:2] == (2, "")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_full_tally_stays_small_and_within_its_error(monkeypatch, seed: int) -> None:
+    monkeypatch.setattr(log_stats, "NAMES_MAX", 50)
+    rng, tally, truth = Random(seed), log_stats.Tally("bytes"), Counter()
+    for _ in range(5000):
+        name, size = str(int(rng.paretovariate(0.3))), rng.randrange(100)
+        tally.add(name, size)
+        truth[name] += size
+    counted = {name: size for name, _, size in sums(tally.table(str, None))}
+    assert len(counted) <= 50 and 0 < tally.error <= truth.total() / 25
+    assert all(0 <= size - counted.get(name, 0) <= tally.error for name, size in truth.items())

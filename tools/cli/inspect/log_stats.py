@@ -1,0 +1,82 @@
+"""`shardkv inspect log --stats`: who and what fills the log of a cluster or of a peer."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import islice
+from pathlib import Path
+
+import click
+
+from shardkv.tools.cli.common import put_out
+from shardkv.tools.cli.inspect.commands import peer_places, progress_bar
+from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
+from shardkv.tools.inspect.ask.cluster_log import ClusterLog
+from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.judge.log_stats import LogStats
+from shardkv.tools.inspect.show.stats_text import stats_lines
+from shardkv.tools.inspect.words import Row, quoted, safe, shown
+
+
+def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) -> int:
+    """Print the summary of the entries that `inspect log` lists with the options `wanted`. Return the exit code."""
+    stats = LogStats(bytes.fromhex(wanted["prefix"] or ""))
+    with progress_bar("entries"):
+        if scope_of([directory]).folders:
+            code, limits = _add_cluster(stats, directory, gid, wanted)
+        else:
+            code, limits = _add_peer(stats, AtHand(directory), wanted)
+    summary = stats.summary(bytes.hex if wanted["in_hex"] else partial(_key_text, as_json=as_json))
+    if as_json:
+        put_out(summary | {"limits": limits})
+    else:
+        for line in (*stats_lines(summary), *(f"-- {limit}" for limit in limits)):
+            click.echo(safe(line))
+    return code
+
+
+def _key_text(key: bytes, *, as_json: bool) -> str:
+    return shown(key, len(key)) if as_json else quoted(key, len(key))
+
+
+def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row) -> tuple[int, list[str]]:
+    """Count a cluster's entries. Return the exit code, and what may be missing."""
+    scope = scope_of([directory])
+    limits = [f"{path.name} is missing or empty" for path in scope.lost]
+    log = ClusterLog([*peer_places([directory], reads_old=True), *scope.aside], gid, report=limits.append)
+    if log.worst:
+        limits.append("not all peers could be read")
+    entries: Iterable[Row] = log.entries("sizes", wanted | {"limit": None})
+    if wanted["tail"] is not None:
+        entries = deque(entries, wanted["tail"])
+    for entry in islice(entries, wanted["limit"]):
+        stats.add(entry)
+    return log.worst, limits + log.limits
+
+
+def _add_peer(stats: LogStats, peer: AtHand, wanted: Row) -> tuple[int, list[str]]:
+    """Count a peer's entries, as `_add_cluster` does."""
+    reach, limits = peer.reach(wanted["first"])
+    limits += unknown_author(wanted["by"], peer.token_names)
+    try:
+        for entry in _entries(peer, wanted | reach | peer.options(wanted["shards"])):
+            stats.add(entry)
+    except Unreadable as error:
+        if error.exit_code == UNREACHABLE:
+            raise
+        return error.exit_code, [*limits, error.message]
+    return 0, limits
+
+
+def _entries(peer: AtHand, wanted: Row) -> Iterator[Row]:
+    gid = peer.head.gid if peer.head else None
+    for block in log_lines(peer.place, "sizes", **wanted, authors=True, names=peer.token_names):
+        for entry in map(json.loads, block["text"].splitlines()):
+            if "sizes" not in entry:
+                raise Unreadable(peer.place, "a peer before 0.10.0 has no --stats: give its directory", UNREACHABLE)
+            yield entry | {"gid": gid, "fate": peer.fate(entry["term"], entry["index"]), "forked": False}
