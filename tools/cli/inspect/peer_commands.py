@@ -15,8 +15,10 @@ from typing import Any, get_args
 
 import click
 
+from shardkv.peer.cut_entries import cut_files, is_cut_file
 from shardkv.protocol import Command
 from shardkv.raftlog.types import EntryKind
+from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, put_out, put_table
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, peer_places, places, progress_bar
 from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
@@ -207,7 +209,7 @@ def log(
     the log ends. Lines are cut to fit a terminal, but not in a pipe.
 
     An operation in the log may have been refused: --outcomes shows that. Damaged entries are left out, and the exit code
-    is then 1.
+    is then 1. DIR may also be a file cut-entries.N, in which a peer has saved the entries that a repair cut from its log.
 
     \b
     Examples: shardkv inspect log shardkv-data --prefix orders/ --by shop
@@ -236,6 +238,9 @@ def log(
     if scope.folders:
         found = [*peer_places([directory], reads_old=True), *scope.aside]
         worst, limits = _cluster_log(found, gid, "count" if count else form, wanted, counts)
+    elif is_cut_file(directory):
+        worst, limits = 0, []
+        _cut_log(directory, "count" if count else form, wanted, counts)
     else:
         worst, limits = 0, _peer_log(AtHand(directory), "count" if count else form, wanted, counts)
     if count and form in ("json", "jsonl"):
@@ -297,7 +302,27 @@ def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> lis
     limits += [] if in_heading or counts.total() == wanted["tail"] else gaps
     for limit in limits:
         warn(limit)
+    for file in cut_files(peer.place):
+        warn(f"a repair has cut entries from this log: `{command('shardkv inspect log', file)}` shows them")
     return limits
+
+
+def _cut_log(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
+    """Print the entries that a repair has saved in this file."""
+    options = dict(wanted)
+    if options.pop("outcomes"):
+        raise click.UsageError("--outcomes needs a directory: the entries of this file follow a gap")
+    screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
+
+    def lines() -> Iterator[str]:
+        for row in ask("cut_log", file, form=form, **options):
+            if form == "table" and not counts:
+                yield HEADER
+            counts[row["kind"]] += 1
+            if form != "count":
+                yield screen.text(row["text"]) if form == "table" else row["text"]
+
+    _write(lines(), form)
 
 
 def _cluster_log(

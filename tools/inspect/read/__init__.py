@@ -33,6 +33,7 @@ These modules answer the questions in `verbs.VERBS`, as do `state`, `entry_sourc
 
     info             says who a peer is, and what it would recover (`inspect info`)
     listing          chooses entries, and shows them (`inspect log`)
+    cut_listing      shows the entries that a repair has cut from the log (`inspect log FILE`)
     follow           shows new entries as the log grows (`inspect follow`)
     history          finds the operations on one key (`inspect history DIR KEY`)
     write_counts     counts the keys that each operation changed (`inspect history DIR`)

@@ -1,0 +1,57 @@
+"""The entries of a file `cut-entries.N` (`shardkv.peer.cut_entries`), for `inspect log FILE`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import fields
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from shardkv.peer.cut_entries import read_cut_entries
+from shardkv.places import peer_name
+from shardkv.raftlog.types import Entry
+from shardkv.store.engine import DamagedFile
+from shardkv.tools.inspect.read.describe import Style, decoded, describe, diagnostic, showable
+from shardkv.tools.inspect.read.listing import Wanted
+from shardkv.tools.inspect.read.shard_count import ShardsUnknown
+from shardkv.tools.inspect.read.table import Table
+from shardkv.tools.inspect.read.token_names import token_name
+from shardkv.tools.inspect.words import Row, counted
+
+
+def cut_log(file: Path, form: str, **options: Any) -> Iterator[Row]:
+    """Yield {kind, text} for each wanted entry. `form` and `options` are as for `listing.log`, without outcomes.
+
+    Raises `StoreError`, after the readable entries, if the file is damaged.
+    """
+    saved = read_cut_entries(file)
+    wanted = Wanted(**{one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options})
+    author = None if wanted.by is None else partial(token_name, directory=file.parent)
+    style = Style(**options, controller=saved.gid == 0, author=author, brief=form == "table")
+    if wanted.shard is not None and style.shards is None and not style.controller:
+        raise ShardsUnknown
+
+    chosen = [entry for entry in saved.entries if _is_in_range(entry, wanted) and wanted.matches(entry, style)]
+    if wanted.tail is not None:
+        chosen = chosen[max(len(chosen) - wanted.tail, 0) :]
+
+    narrator, table = style.narrator(), Table()
+    for entry in chosen[: wanted.limit]:
+        row = {"peer": peer_name(saved.gid, saved.peer), **describe(entry, style, narrator), "fate": "unknown"}
+        if wanted.of_operations and "operations" in row:
+            both = zip(row["operations"], decoded(entry), strict=True)
+            row["operations"] = [operation for operation, one in both if wanted.fits(one, style)]
+        if form == "diag":
+            text = diagnostic(showable(entry, style), in_hex=style.in_hex or style.raw)
+        else:
+            text = table.lines(row) if form == "table" else json.dumps(row)
+        yield {"kind": row["kind"], "text": text}
+
+    if saved.unreadable:
+        raise DamagedFile(f"it is damaged: {counted(saved.unreadable, 'entry', 'entries')} cannot be read")
+
+
+def _is_in_range(entry: Entry, wanted: Wanted) -> bool:
+    return wanted.first <= entry.index and (wanted.last is None or entry.index <= wanted.last)
