@@ -41,6 +41,7 @@ LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/lock_file.py", "store/
 # The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
 LMDB_TESTS = (
     "tests/measure/compare_turns.py",
+    "tests/measure/bare_decoder.py",
     "tests/store/",
     "tests/tools/recorded/corpus.py",
     "tests/tools/simnet/test_outliving.py",
