@@ -251,6 +251,7 @@ def _accidents(run: Runner) -> None:
     run("inspect verdict flipped-bit --json", "something is wrong")
     run("story lost-vote lost-vote")
     run("inspect log lost-vote --group 1 --last 1 --json")
+    run("inspect log killed-in-a-move --stats --json")
     run("inspect lost lost-vote --json", "a write is lost")
     run("inspect lost partitioned-leader --json")
     run("inspect lost none-such --json", "something is not known")
