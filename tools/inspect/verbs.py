@@ -58,6 +58,7 @@ VERBS = {
     "heading": Verb("read.info:who"),
     "starts": Verb("read.info:starts", over_network=False),
     "log": Verb("read.listing:log"),
+    "cut_log": Verb("read.cut_listing:cut_log", over_network=False),
     "kept": Verb("read.entry_source:kept"),
     "sums": Verb("read.sums:sums", over_network=False),
     "skim": Verb("read.skim:skim", over_network=False),

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import lmdb
+import lmdb  # tidy: our engine neither lists all tables nor writes a wrong checksum
 import pytest
 import trio
 
