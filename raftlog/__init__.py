@@ -53,6 +53,7 @@ The disk:
     codec           encodes values and messages as CBOR
     recovery        reads, checks and repairs the disk when a peer starts
     start_facts     records in the peer's journal what a start has found
+    node_journal    collects the journal's lines until the log is next written
     journal_lines   the texts of the journal's lines
 
 Members and upgrades:

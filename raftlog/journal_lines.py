@@ -42,3 +42,27 @@ COMPACTED_OFTEN = "compacted repeatedly, now up to "
 
 ASKED = "asked by "
 """A leader received a request for a change. The rest of the name says in words who asked, and for what."""
+
+# In the following names, each {} stands for a number.
+
+LAST_HEARTBEAT = "last heartbeat was sent at ms: {}"
+"""The line's `peer`, the leader of its term, still ran at this time of the group."""
+
+LAST_ANSWER = "disk {} answered the heartbeat sent at ms: {}"
+"""The line's `peer` still ran, on the disk with this incarnation, at this wall time of its leader."""
+
+UNREACHABLE = "could not reach a peer"
+"""The connection to the line's `peer` broke, and a new one could not be made."""
+
+DROPPED = "dropped entries {} to {}"
+"""The peer has truncated its log, because these entries conflict with its leader's."""
+
+SNAPSHOT_AT = "snapshot reaches entry {}"
+"""The last index of the snapshot in the next line "snapshot installed"."""
+
+SNAPSHOT_REPLACES = "snapshot replaces entries {} to {}"
+"""That snapshot replaces these entries, which the peer did not know to be committed."""
+
+CAUGHT_UP = "caught up at entry {}"
+"""A peer that has started has every entry that its leader, the line's `peer`, has called committed. If one run has two such
+lines, the later one counts."""

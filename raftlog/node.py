@@ -50,6 +50,7 @@ from shardkv.raftlog.messages import (
     TransferNow,
 )
 from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.node_journal import NodeJournal
 from shardkv.raftlog.node_snapshots import NodeSnapshots
 from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.reads import NodeReads
@@ -211,7 +212,7 @@ class Node:
         self._submitted_bytes = 0
         self._backlog = Backlog(self)
         self._reads = NodeReads(self)
-        self._journal: list[JournalRecord] = []
+        self._journal = NodeJournal(core.state, wall_ms)
         self._entries_wanted: deque[EntriesWanted] = deque()
         self.snapshots = NodeSnapshots(self)
         self.maintenance = Maintenance(self)
@@ -263,7 +264,9 @@ class Node:
     def _unreachable(self, peer: PeerId) -> None:
         """Tell the core that the transport has lost its connection to `peer` and could not connect again. If that peer is
         the leader, an election may begin without a timeout."""
-        self.core.unreachable(peer, self.clock())
+        now = self.clock()
+        self._journal.unreachable(peer, now)
+        self.core.unreachable(peer, now)
         self._ring()
 
     def _moving(self, peer: PeerId) -> None:
@@ -553,6 +556,7 @@ class Node:
             envelope = self._inbox.popleft()
             _check_levels(envelope.message)
             core.step(envelope, self.clock())
+            self._journal.see(envelope)
         # Most turns have one thing to do, and a call that finds nothing is a large part of their time.
         if self._entries_wanted:
             self._read_entries()
@@ -720,6 +724,8 @@ class Node:
     def _carry_out(self, effects: Effects) -> None:
         if effects.events:
             self._note(effects.events)
+        if self._journal.is_catching_up:
+            self._journal.check_caught_up()
         if effects.send:  # first, or each write to a socket would hand the interpreter to the writer thread
             self.transport.send(effects.send)
         if effects.save is not None:
@@ -752,15 +758,13 @@ class Node:
         self._note([JournalEvent(name, self.core.state.term, None)])
 
     def _note(self, events: Sequence[JournalEvent]) -> None:
-        time_ms, boot = self.wall_ms(), self.core.state.boot
-        self._journal.extend(JournalRecord(time_ms, boot, e.name, e.term, e.peer) for e in events)
-        del self._journal[128:-128]  # a peer that is cut off saves nothing, and its first lines say how that began
+        self._journal.add(events)
         if self.on_fork is not None and any(event.name == FORKED for event in events):
             self.on_fork(self.core.state.forked)
 
     def _save(self, save: Save) -> None:
         self._has_saved = True
-        journal, self._journal = self._journal, []
+        journal = [] if self._stopping else self._journal.take()  # "stop" must stay the last line
         # During a flush the disk is busy, and a save on this thread would stop the event loop for long.
         submit = self.log.submit_inline if self.rsm.flushing is None else self.log.submit
         stored, boot = self.time.group_clock.to_store(WITH_A_COMMIT), self.core.state.boot
@@ -820,8 +824,7 @@ class Node:
         if self._stopping:  # the next start knows a clean stop by the last line
             return []
         self.note(name)
-        journal, self._journal = self._journal, []
-        return journal
+        return self._journal.take()
 
     @property
     def snapshot_pin(self) -> int | None:

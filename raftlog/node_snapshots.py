@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 import trio
 
+from shardkv.raftlog.journal_lines import SNAPSHOT_AT, SNAPSHOT_REPLACES
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
 from shardkv.raftlog.rsm import Backlog
 from shardkv.raftlog.snapshot import SendingNode, SnapshotName, SnapshotReceiver, SnapshotSender
@@ -151,8 +152,13 @@ class NodeSnapshots:
         """Hand over the journal lines that are not written yet, followed by a new line with the text `name`. The node
         forgets the returned lines, so the caller must write them to disk.
 
-        The journal is the history of events, such as starts and elections, that a peer keeps on disk.
+        The lines before the new one describe the snapshot that is being installed.
         """
+        state = self._node.core.state
+        if (at := state.installing) is not None:
+            self._node.note(SNAPSHOT_AT.format(at.index))
+            if state.log.last.index > state.commit and state.log.term_at(at.index) != at.term:
+                self._node.note(SNAPSHOT_REPLACES.format(state.commit + 1, state.log.last.index))
         return self._node.journal_with(name)
 
     def trouble(self, text: str) -> None:

@@ -2,7 +2,8 @@
 `docs/inspecting/inspect.md`.
 
     open          opens the directory of a cluster, a peer or a folder, and returns `Disks`
-    Disks         its peers, its configurations, the `Verdict` with its `Finding`s, and the `LostWrites`, each a `LostWrite`
+    Disks         its peers, its configurations, its timeline of `Event`s, the `Verdict` with its `Finding`s,
+                  and the `LostWrites`, each a `LostWrite`
     Peer          its log as `Entry`s with their `Operation`s, its `State` at an index, and each `Start`
     cluster_state the `ClusterState` at a point in time, or in a backup
     DiskError     something cannot be read
@@ -18,6 +19,7 @@ from shardkv.tools.inspect.api import (
     DiskError,
     Disks,
     Entry,
+    Event,
     Operation,
     Peer,
     State,
@@ -34,6 +36,7 @@ __all__ = [
     "DiskError",
     "Disks",
     "Entry",
+    "Event",
     "Finding",
     "LostWrite",
     "LostWrites",

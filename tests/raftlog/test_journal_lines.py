@@ -2,10 +2,12 @@
 
 import pytest
 
-from shardkv.raftlog.journal_lines import COMPACTED, COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
-from shardkv.raftlog.messages import Heartbeat, RequestVote, TransferNow, VoteReply
+from shardkv.raftlog.journal_lines import COMPACTED, COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, UNREACHABLE, Cause
+from shardkv.raftlog.machine import encode_operations
+from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote, TransferNow, VoteReply
+from shardkv.raftlog.node_journal import LOSSES_PER_TERM
 from shardkv.raftlog.types import LogId
-from tests.raftlog.lone_core import Lone
+from tests.raftlog.lone_core import Lone, entry
 from tests.raftlog.lone_node import LoneNode, commands
 
 
@@ -93,6 +95,48 @@ async def test_a_peer_that_is_cut_off_for_long_still_knows_how_that_began(autoju
     await peer.wait(300)
     await peer.hear(1, Heartbeat(9, 0))
     assert NO_MAJORITY_HEARD in peer.journal and peer.journal[-1] == "follow" and len(peer.journal) < 300
+
+
+async def restarted():
+    """Return a peer whose log ends at entry 3, which is not committed."""
+    before = LoneNode()
+    await before.append(b"a", b"b", commit=False)
+    return LoneNode(disks=tuple(disk.copy() for disk in before.disks))
+
+
+async def test_dropping_entries_and_catching_up_are_recorded_in_the_save_that_does_both(autojump_clock):
+    peer = await restarted()
+    await peer.hear(1, AppendEntries(2, LogId(1, 1), (entry(2, 2, encode_operations([])),), 2))
+    assert peer.journal[-3:] == ["follow", "dropped entries 2 to 3", "caught up at entry 2"]
+    assert peer.log.steps == ["save"]
+
+
+@pytest.mark.parametrize("commit", [3, 5])
+async def test_a_peer_has_caught_up_only_with_what_its_leader_has_committed(autojump_clock, commit):
+    peer = await restarted()
+    await peer.hear(1, Heartbeat(1, 3))
+    await peer.hear(1, AppendEntries(1, LogId(1, 3), (), 0))
+    assert not peer.log.steps
+    for index in (4, 5, 6):
+        await peer.hear(1, AppendEntries(1, LogId(1, index - 1), (entry(1, index, encode_operations([])),), commit))
+    assert [name for name in peer.journal if name.startswith("caught")] == [f"caught up at entry {commit}"]
+
+
+async def test_a_snapshot_names_its_index_and_the_entries_that_it_replaces(autojump_clock):
+    peer = await restarted()
+    await peer.chunk(0, [b"k"], [b"k"])
+    assert peer.journal[-3:] == ["snapshot reaches entry 9", "snapshot replaces entries 2 to 3", "snapshot installed"]
+
+
+async def test_a_peer_in_a_crash_loop_causes_no_write_and_few_lines(autojump_clock):
+    peer = await LoneNode().leading()
+    steps = len(peer.log.steps)
+    for _ in range(2 * LOSSES_PER_TERM):
+        await peer.wait(2)
+        peer.on_unreachable(2)
+    assert len(peer.log.steps) == steps
+    await peer.write(b"a")
+    assert peer.journal.count(UNREACHABLE) == LOSSES_PER_TERM
 
 
 async def test_of_many_compactions_in_a_row_the_first_and_the_last_keep_a_line(autojump_clock):

@@ -46,7 +46,7 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.harness.snapshots import snapshot_processes
 from shardkv.tools.inspect.ask.reader import ask, peer_info
-from shardkv.tools.inspect.judge.timeline import Event, events, place_crash
+from shardkv.tools.inspect.judge.timeline import Event, place_crash
 from shardkv.tools.inspect.judge.verdict import findings, judge
 from shardkv.tools.inspect.show.verdict_page import traces_of, verdict_page
 from shardkv.user_files import write_private
@@ -221,19 +221,22 @@ def _kill(peer: str, more: str) -> _Kill:
     return line
 
 
-def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], problems: Sequence[str] = ()) -> None:
-    """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
-    with their times in unix ms. It has passed if there are no `problems`."""
-    verdict = judge([folder])
-    traces = traces_of(verdict)
-    found = events(traces)
+def _with_steps(found: list[Event], told: Sequence[tuple[int, str]]) -> list[Event]:
+    """Add the steps of the scenario to the events that were found on the disks."""
     for time_ms, line in told:
         found.append(Event(time_ms, "clients", 0, "client", 0, line))
         if isinstance(line, _Kill):  # the disks show only the last sign of life
             text = "is killed by the test (kill -9)"
             if not place_crash(found, line.peer, time_ms, text):  # a kvsrv keeps no journal
                 found.append(Event(time_ms, line.peer, 0, "crash", 0, text))
-    page = verdict_page(verdict, traces, sorted(found, key=lambda event: event.time_ms))
+    return sorted(found, key=Event.place)
+
+
+def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], problems: Sequence[str] = ()) -> None:
+    """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
+    with their times in unix ms. It has passed if there are no `problems`."""
+    verdict = judge([folder])
+    page = verdict_page(verdict, traces_of(verdict), amend=lambda found: _with_steps(found, told))
     word = "FAILED" if problems else "Passed"
     page = replace(
         page, title="A controller goes down and comes back", verdict=word, bad=bool(problems), findings=problems

@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import datetime
 from pathlib import Path
 from types import MappingProxyType
@@ -26,11 +26,12 @@ from shardkv.tools.inspect.ask.group_history import groups_of
 from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import one_cluster, read_trace, readable_traces
+from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, readable_traces
 from shardkv.tools.inspect.configs import shard_config_of
+from shardkv.tools.inspect.judge.event import end_of, selected
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
-from shardkv.tools.inspect.judge.timeline import configurations
+from shardkv.tools.inspect.judge.timeline import configurations, events
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.moments import KeyRange
 from shardkv.tools.inspect.starts import Start
@@ -221,6 +222,42 @@ class Verdict:
 
 
 @dataclass(frozen=True)
+class Event:
+    """An event of the timeline. The fields are keys of ``inspect timeline --json``. Times are in ms since 1970."""
+
+    time_ms: int
+    """When it happened, or 0 if that is unknown. Of a crash: the peer's last sign of life."""
+    peer: str
+    """The peer whose journal or entry it is, or ``"group-N"`` if that is unknown. An old disk has its directory's name."""
+    gid: int
+    """The peer's group."""
+    kind: str
+    """Such as ``"start"``, ``"stop"``, ``"crash"``, ``"vote"``, ``"leader"``, ``"follow"``, ``"truncation"``,
+    ``"snapshot"``, ``"caught-up"``, ``"members"``, ``"config"`` or ``"in-force"``. Later releases may add kinds."""
+    term: int
+    """The term of the peer or the entry, or 0."""
+    text: str
+    """The event in words, for people. A later release may use other words."""
+    other: int | None = None
+    """The number of the peer that was voted for or followed."""
+    index: int | None = None
+    """The index of its entry, of the first dropped entry, or of the last entry of a snapshot or a log that has caught up."""
+    last_index: int | None = None
+    """Of a truncation: the last dropped entry."""
+    until_ms: int | None = None
+    """Of a crash: the next start on that disk. Also the end of a pause, or of a deposed leader's ignorance."""
+    likely_until_ms: int | None = None
+    """Of a crash: when another peer first missed this one. That is no proof: it may have been paused or cut off then."""
+    boot: int | None = None
+    """The number of the start after which the peer recorded it."""
+    start: Start | None = None
+    """Of a start: what the peer recovered."""
+    cause: str | None = None
+    """Of an election: ``"timeout"``, ``"dead-leader"``, ``"hand-over"`` or ``"start"``. Of a leader that steps down or is
+    deposed: ``"paused"``, ``"no-majority"`` or ``"cut-off"``. None if the journal does not say."""
+
+
+@dataclass(frozen=True)
 class Disks:
     """The directory of a cluster, a peer or a folder. Nothing stays open, so there is nothing to close."""
 
@@ -244,6 +281,39 @@ class Disks:
             raise DiskError(f"{self.directory} has no controller that can be read")
         return tuple(shard_config_of(one) for one in configurations(groups_of(traces)) if one.finished)
 
+    def timeline(
+        self,
+        *,
+        since: datetime | float | str | None = None,
+        until: datetime | float | str | None = None,
+        gid: int | None = None,
+    ) -> tuple[Event, ...]:
+        """Return the events of ``inspect timeline`` in order: of all groups, or of group `gid`.
+
+        `since` and `until` are times as for `cluster_state`. They keep each crash that may lie between them. The logger
+        ``shardkv`` warns of disks and entries that cannot be read. Raises `DiskError` if no peer, or none of that group, can.
+        """
+        gid = None if gid is None else operator.index(gid)
+        with _disk_errors():
+            traces, old = self._traces()
+        if not any(gid in (None, trace.gid) for trace in (*traces, *old)):
+            of_group = "" if gid is None else f" of group {gid}"
+            raise DiskError(f"{self.directory} has no peer{of_group} that can be read")
+        found = events(traces, old)
+        found = selected(found, _bound(since, end_of(found)), _bound(until, end_of(found)), gid)
+        return tuple(Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
+
+    def _traces(self) -> tuple[list[PeerTrace], list[PeerTrace]]:
+        """Read the present disks and the old ones, and warn of what is missing."""
+        scope = scope_of([self.directory])
+        traces, old = readable_traces(scope.places), readable_traces(scope.aside)
+        unread = {*scope.places, *scope.lost, *scope.aside} - {trace.place for trace in (*traces, *old)}
+        gaps = [f"{place} cannot be read" for place in sorted(unread)]
+        gaps += (gap for group in groups_of(traces).values() for gap in group.gaps(damaged=True))
+        for gap in gaps:
+            logging.getLogger("shardkv").warning("shardkv: %s: the timeline may be incomplete: %s", self.directory, gap)
+        return traces, old_traces(old, traces)
+
     def verdict(self) -> Verdict:
         """Check every record, and compare the peers. What cannot be read is a finding, not an error."""
         found = judge([self.directory])
@@ -256,6 +326,11 @@ class Disks:
         cannot be read is among the limits. Raises `DiskError` if nothing can be read, or without temporary space."""
         with _disk_errors():
             return lost_writes([self.directory, *map(Path, others)])
+
+
+def _bound(time: datetime | float | str | None, end_ms: int) -> int | None:
+    """Return a bound of a range in ms. Raises `ValueError` if it is no date, such as milliseconds in place of seconds."""
+    return None if time is None else parse_time(time, lambda: end_ms) or end_ms
 
 
 def _peer(place: Path, head: PeerSummary) -> Peer:

@@ -145,6 +145,7 @@ class _AllCopies(Disks):
     """See `_Copy`."""
 
     configurations = for_real()(Disks.configurations)
+    timeline = for_real()(Disks.timeline)
     verdict = for_real()(Disks.verdict)
     lost_writes = for_real()(Disks.lost_writes)
 

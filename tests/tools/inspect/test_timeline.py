@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
+from shardkv import disks
 from shardkv.protocol import Freeze
+from shardkv.raftlog.journal_lines import CAUGHT_UP, DROPPED, LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.ask.traces import PeerTrace
@@ -21,7 +23,7 @@ from shardkv.tools.inspect.judge.timeline import events
 from shardkv.tools.inspect.show.shiviz import HostEvent, ordered
 from shardkv.tools.inspect.show.timeline_page import page
 from shardkv.tools.inspect.summary import PeerSummary
-from tests.tools.inspect.helpers import run
+from tests.tools.inspect.helpers import in_this_process, run
 from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
 from tests.tools.inspect.small_peer import damage_record
 from tests.tools.seen import Seen
@@ -126,6 +128,62 @@ def test_a_damaged_entry_is_told_and_the_rest_of_its_peer_is_shown(tmp_path: Pat
     assert code == 1 and "entry 4 cannot be read" in err and "leads term 3" in out
 
 
+def first_crash(folder: Path, *journals: list) -> disks.Event:
+    for peer, journal in enumerate(journals):
+        Made(peer, LOG[:1], 2, journal=[note(0, "start", 1), *journal]).write(folder)
+    with in_this_process():
+        return next(one for one in disks.open(folder).timeline() if (one.kind, one.peer) == ("crash", "server-1-0"))
+
+
+@pytest.mark.parametrize(
+    ("lines", "since_ms", "likely_ms"),
+    [
+        ([LAST_HEARTBEAT.format(NOON_MS + 59_500), UNREACHABLE], 59_500, NOON_MS + 60_000),
+        ([LAST_HEARTBEAT.format(NOON_MS + 7000)], 7000, None),
+        ([LAST_HEARTBEAT.format(NOON_MS + 99_000)], 60_000, None),
+        ([LAST_ANSWER.format(77, NOON_MS + 59_000)], 55_000, None),
+        ([], 55_000, None),
+    ],
+    ids=["killed", "the follower was paused", "the group's time is ahead", "of another disk", "an older release"],
+)
+def test_a_follower_dates_its_leaders_crash(tmp_path: Path, lines: list[str], since_ms: int, likely_ms: int) -> None:
+    follower = [
+        note(20, "follow", 2, 0),
+        *(note(60_000, name, 2, 0) for name in lines),
+        note(60_000, "pre-candidate", 2),
+    ]
+    crash = first_crash(tmp_path, [note(10, "leader", 2, 0)], follower)
+    assert (crash.time_ms - NOON_MS, crash.likely_until_ms, crash.until_ms) == (since_ms, likely_ms, None)
+    assert ("or earlier, if its followers were paused" in crash.text) == (since_ms == 55_000)
+
+
+def test_the_steps_of_an_election_within_one_millisecond_are_in_the_order_of_their_causes(tmp_path: Path) -> None:
+    first_crash(
+        tmp_path, [note(9, "vote", 2, 1), note(9, "follow", 2, 1)], [note(9, "candidate", 2), note(9, "leader", 2, 1)]
+    )
+    kinds = [one["kind"] for one in told(tmp_path) if one["term"] == 2]
+    assert kinds == ["candidate", "vote", "leader", "follow", "crash", "crash"]
+
+
+def test_a_range_keeps_each_crash_that_may_lie_in_it_in_the_command_and_in_python(tmp_path: Path) -> None:
+    cluster(tmp_path)
+    since, until = f"{NOON_MS + 520}ms", f"{NOON_MS + 540}ms"
+    expected = [("server-1-0", "crash"), ("server-1-2", "vote"), ("server-1-1", "leader")]
+    with in_this_process():
+        out = run("timeline", tmp_path, "--json", "--since", since, "--until", until, "--group", 1)[1]
+        assert [(one["peer"], one["kind"]) for one in map(json.loads, out.splitlines())] == expected
+        opened = disks.open(tmp_path)
+        assert [(one.peer, one.kind) for one in opened.timeline(since=since, until=until, gid=1)] == expected
+        assert [one.kind for one in opened.timeline(since="end")] == ["crash", "stop", "stop"]
+        assert run("timeline", tmp_path, "--until", "end")[1] == run("timeline", tmp_path)[1]
+        for wrong in (["--group", 7], ["--since", "soon"], ["--group", 1, "--html", tmp_path / "page"]):
+            assert run("timeline", tmp_path, *wrong)[:2] == (2, "")
+        with pytest.raises(disks.DiskError, match="no peer of group 7"):
+            opened.timeline(gid=7)
+        with pytest.raises(ValueError, match="is not a time"):
+            opened.timeline(since=NOON_MS)
+
+
 # --- the page --------------------------------------------------------------------------------------------------------
 
 
@@ -146,8 +204,16 @@ def test_the_page_shows_every_peer_and_its_log(tmp_path: Path) -> None:
     assert [span.text for span in found.spans if span.look == "line"] == ["knows that 1 to 8 are committed"] * 3
     led = {(span.lane, span.text.partition(" (")[0]) for span in found.spans if span.text.startswith("leads")}
     assert led == {("server-1-0", "leads in term 2"), ("server-1-1", "leads in term 3")}
-    assert [span.lane for span in found.spans if span.look == "dashed"] == ["server-1-0"]
+    assert [span.lane for span in found.spans if span.look == "dashed"] == ["server-1-0", "server-1-2"]
     assert "crashed or was killed between this and its next start" in found.words
+
+
+def test_the_page_follows_a_crash_to_the_end_of_its_recovery(tmp_path: Path) -> None:
+    journal = [note(0, "start", 1), note(10, "leader", 2, 0), note(900, "start", 2, boot=2)]
+    journal += [note(950, name, 3, 1, boot=2) for name in ("follow", DROPPED.format(7, 8), CAUGHT_UP.format(9), "stop")]
+    table = html(tmp_path, Made(0, LOG, 8, journal=journal).write(tmp_path)).partition("Crashes and recoveries")[2]
+    story = "leader of term 2.*server-1-1 leads term 3.*starts.*drops entries 7 to 8.*caught up with peer 1, at entry 9"
+    assert re.search(story, table.partition("</table>")[0], re.DOTALL)
 
 
 def test_what_is_on_the_disk_cannot_be_markup(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import click
 from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, places, progress_bar, show, write_page
+from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import heading_of
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
@@ -22,10 +23,12 @@ from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, read_traces
 from shardkv.tools.inspect.configs import Configuration, ShardMove
 from shardkv.tools.inspect.judge.diff import DiffSummary, Range, compare
+from shardkv.tools.inspect.judge.event import end_of, selected
 from shardkv.tools.inspect.judge.timeline import configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
 from shardkv.tools.inspect.show.timeline_text import timeline_lines
 from shardkv.tools.inspect.show.verdict_text import headline
+from shardkv.tools.inspect.times import FORMS
 from shardkv.tools.inspect.words import Row, clock, has_no_log, named, ranges, safe, span
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -248,36 +251,54 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
     help="Write the page of the verdict to this file.",
 )
 @REDACT
+@click.option("--since", metavar="TIME", help=f"Not before this time: {FORMS}.")
+@click.option("--until", metavar="TIME", help="Not after this time.")
+@click.option("--group", "gid", type=click.IntRange(0), help="Only this group.")
 @json_option
-def timeline(directories: list[Path], html_file: Path | None, redact_values: bool, as_json: bool) -> None:
+def timeline(
+    directories: list[Path],
+    html_file: Path | None,
+    redact_values: bool,
+    since: str | None,
+    until: str | None,
+    gid: int | None,
+    as_json: bool,
+) -> None:
     """Show elections, configurations, starts, stops and crashes of all peers, in the order of their wall clocks.
 
-    A crash writes nothing. It is shown at the peer's last sign of life, with the time of its next start. An error that
-    ended a peer comes from its own log. If a clock went back, or two clocks differ, the order may be wrong: this is shown
-    too, and the exit code is 1.
+    A crash writes nothing. It is shown at the peer's last sign of life on any disk, with the times at which it was missed
+    and started again. --since and --until keep each crash that may lie in their range. An error that ended a peer comes
+    from its own log. If a clock went back, or two clocks differ, the order may be wrong: this is shown too, and the exit
+    code is 1.
 
     Peers since 0.9.0 also record the cause of each election, who asked for a change, and when they compacted their logs.
 
     \b
     Example: shardkv inspect timeline shardkv-data --html timeline.html
     --json: one object per event: time_ms peer gid kind term text other index until_ms boot start (what it
-    recovered, as of `info`) cause; the last six if known.
+    recovered, as of `info`) cause likely_until_ms last_index; the last eight if known.
     """
     if redact_values and html_file is None:
         raise click.UsageError("--redact-values needs --html")
+    if html_file is not None and (since, until, gid) != (None, None, None):
+        raise click.UsageError("the page has its own filters: give --since, --until and --group without --html")
     traces, _, worst = _traces(peer_places(directories, reads_old=True))
-    found = events(traces)
+    old = old_traces(read_each(read_trace, scope_of(directories).aside)[0], traces)
+    if gid is not None and all(trace.gid != gid for trace in (*traces, *old)):
+        fail(f"no peer of group {gid} was read", USAGE)
+    found = events(traces, old)
+    since_ms = understood("--since", since, directories, bound=True, last_event_ms=end_of(found))
+    until_ms = understood("--until", until, directories, bound=True, last_event_ms=end_of(found))
+    found = selected(found, since_ms, until_ms, gid)
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
         from shardkv.tools.inspect.show.verdict_page import verdict_page
 
         with progress_bar("checking, then the page") as progress:
             verdict = judge(directories, progress)
-            write_page(html_file, verdict_page(verdict, traces, found, progress, redact=redact_values).html())
+            write_page(html_file, verdict_page(verdict, traces, progress, redact=redact_values).html())
         click.echo(safe(f"{html_file}: {len(traces)} peers, {len(found)} events. {headline(verdict)}"), err=as_json)
     if as_json or html_file is None:
-        if old := old_traces(read_each(read_trace, scope_of(directories).aside)[0], traces):
-            found = events(traces, old)
         if sys.stdout.isatty() and not as_json:
             click.echo("\n".join(timeline_lines(found, shutil.get_terminal_size().columns)))
         else:

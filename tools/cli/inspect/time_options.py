@@ -11,17 +11,23 @@ from shardkv.tools.inspect.times import LAST_MS, parse_time
 from shardkv.tools.inspect.words import clock
 
 
-def understood(option: str, text: str | None, paths: Sequence[Path], *, bound: bool = False) -> int | None:
+def understood(
+    option: str, text: str | None, paths: Sequence[Path], *, bound: bool = False, last_event_ms: int = 0
+) -> int | None:
     """As `parse_time`, for the disks at these paths, and None for no text. It shows the moment on standard error. Raises
-    `Failure`."""
+    `Failure`. A timeline gives its `last_event_ms` as the end, which may be long after the last entry."""
+
+    def end_ms() -> int:
+        return last_event_ms or end_of_logs(paths)
+
     if text is None:
         return None
     try:
-        time_ms = parse_time(text, lambda: end_of_logs(paths), bound=bound)
+        time_ms = parse_time(text, end_ms, bound=bound)
     except ValueError as error:
         fail(f"{option}: {error}", USAGE)
     if time_ms is None and bound:
-        time_ms = end_of_logs(paths)
+        time_ms = end_ms()
     if time_ms is not None and time_ms >= LAST_MS:
         warn(f"{option} is after the year 9999: for milliseconds, write {time_ms // 1000}ms")
     elif time_ms is not None:

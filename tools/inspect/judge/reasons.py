@@ -5,6 +5,7 @@ Releases before 0.9.0 have not written these lines. So a missing line proves not
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -30,6 +31,12 @@ class Reason(NamedTuple):
 
     cause: str | None = None
     words: str = ""
+
+
+def numbers_in(name: str, form: str) -> tuple[int, ...]:
+    """Return the numbers in the name of a journal line, or none unless it has this `form`, with a {} for each."""
+    found = re.fullmatch(form.replace("{}", "([0-9]{1,19})"), name)
+    return tuple(map(int, found.groups())) if found else ()
 
 
 def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], Reason]:

@@ -7,8 +7,8 @@ wrong. The entries of a group stay in the order of its log. Some have no time, s
 they stand where the log has them, without one.
 
 A crash writes nothing. It is found at the next start if no stop was recorded before, or because the peer does
-not run now. So it has only an interval: from the last sign of life of the peer until its next start. If the peer ended
-with an error, its own log of events has the time and the reason.
+not run now. So it has only an interval (`crashes`). If the peer ended with an error, its
+own log of events has the time and the reason.
 
 An entry makes an event only if it changed something. A step that a controller repeated is shown once, and a put of
 the configuration that lost its race is not shown.
@@ -20,90 +20,104 @@ old configurations, with less exact times. The steps of a move come from the log
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from itertools import accumulate, pairwise
-from typing import Any
 
 from shardkv.ctrler.refusals import cause_in
 from shardkv.places import peer_name
-from shardkv.raftlog.start_facts import FACTS
 from shardkv.tools.inspect.answers import ConfigRecord, Elected, Logged, Members, Move, NewEpoch, Repaired, typed
-from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
+from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of, renewals_after
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Committed
 from shardkv.tools.inspect.configs import Configuration, ShardMove, configuration_of
-from shardkv.tools.inspect.judge.reasons import (
-    EXPLAINING,
-    NO_MAJORITY,
-    Reason,
-    election_reasons,
-    noted_event,
-    step_down_reason,
-)
-from shardkv.tools.inspect.starts import Start, starts_in
-from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
-
-
-@dataclass(frozen=True)
-class Event:
-    """One event. The fields are the keys of `timeline --json`.
-
-    `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is, or
-    group-N if that is not known. `kind` is one of start
-    stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force cancel
-    unfinished move rebuild recovery error journal clock request compaction pause deposed.
-    `other` is the peer that was voted for or followed, `index` that of the entry. A
-    crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one. A pause, and the time in
-    which a deposed leader knew of no successor, also end at `until_ms`. `order_ms` is no key:
-    it is where an entry stands among the other events. `start` has what a start recovered.
-    `cause` is timeout, dead-leader, hand-over or start for a candidate or a leader, paused or no-majority for a step-down,
-    and paused or cut-off for a deposed leader. It is None if the journal does not say.
-    """
-
-    time_ms: int
-    peer: str
-    gid: int
-    kind: str
-    term: int
-    text: str
-    other: int | None = None
-    index: int | None = None
-    until_ms: int | None = None
-    boot: int | None = None
-    order_ms: int = 0
-    start: Start | None = None
-    cause: str | None = None
-
-    def place(self) -> int:
-        """What events are sorted by."""
-        return self.order_ms or self.time_ms
-
-    def as_json(self) -> Row:
-        """The fields that are known."""
-        return {key: value for key, value in asdict(self).items() if value is not None and key != "order_ms"}
-
+from shardkv.tools.inspect.judge.crashes import Evidence
+from shardkv.tools.inspect.judge.event import Event as Event
+from shardkv.tools.inspect.judge.journal_events import AT_ONCE_MS, journal_events
+from shardkv.tools.inspect.judge.reasons import NO_MAJORITY
+from shardkv.tools.inspect.words import named, ranges, safe, span
 
 # --- events ----------------------------------------------------------------------------------------------------------
 
 
 def events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[Event]:
-    """All events, in order. Of `old` disks only the journals count: their logs may be of another history."""
+    """Return all events, in order. The entries of `old` disks make no events: they may be of another history."""
     groups = groups_of(traces)
-    found = [event for trace in traces for event in journal_events(trace, traces)]
-    for trace in traces:
-        for death in trace.deaths:
-            text = f"ends with an error: {death.why}" if death.ran else f"cannot start: {death.why}"
-            if not (death.ran and place_crash(found, trace.name, death.time_ms, text)):
-                found.append(_event(trace, death.time_ms, "error", 0, text))
-    for group in groups.values():
-        peers = list(group.traces.values())
-        found += _in_log_order(peers, _log(group, found))
-        found += [*_clocks(peers), *_deposed([event for event in found if event.gid == group.gid])]
+    found: list[Event] = []
+    for group, disks in _histories(groups, old):
+        journals = _merged_journals(disks)
+        if group is None:
+            found += journals
+        else:
+            peers = list(group.traces.values())
+            entries = _in_log_order(peers, _log(group, journals), journals)
+            found += [*_with_entries(_with_configurations(group, journals), entries), *_clocks(peers)]
+        found += _deposed(journals)
     if 0 in groups:
         found += _changes(groups, max((event.time_ms for event in found), default=0))
-    found += (event for trace in old for event in journal_events(trace))
     # A crash that is dated by an entry comes after that entry.
-    return sorted(found, key=lambda event: (event.place(), event.kind == "crash" and event.time_ms != event.until_ms))
+    return sorted(found, key=lambda event: (event.place(), event.kind == "crash" and event.place() != event.until_ms))
+
+
+def _histories(
+    groups: Mapping[int, GroupHistory], old: Sequence[PeerTrace]
+) -> Iterator[tuple[GroupHistory | None, list[PeerTrace]]]:
+    """Yield each set of disks whose terms are those of one Raft group, with that group if it is a present one."""
+    disks = {(gid, 0): list(group.traces.values()) for gid, group in groups.items()}
+    heads = [trace.head for some in (*disks.values(), old) for trace in some]
+    for trace in old:
+        # Renewed controllers count their terms anew. A removed one has no later disk, but its fellow members have.
+        members = [replace(trace.head, peer=peer, incarnation=disk) for peer, disk in trace.head.membership]
+        renewals = max(renewals_after(head, heads) for head in (trace.head, *members))
+        disks.setdefault((trace.gid, renewals), []).append(trace)
+    for (gid, renewals), some in disks.items():
+        yield None if renewals else groups.get(gid), some
+
+
+_ELECTION_STEPS = {"candidate": 1, "vote": 2, "leader": 3, "follow": 4}
+
+
+def _merged_journals(disks: Sequence[PeerTrace]) -> list[Event]:
+    """Return the events of a group's journals. Each peer's keep their order, and no step of an election comes before its
+    cause. That order remains among the events of one millisecond."""
+    evidence = Evidence(disks)
+    staged: list[tuple[tuple[int, int], Event]] = []
+    for disk in disks:
+        own = list(journal_events(disk, evidence))
+        for death in disk.deaths:
+            text = f"ends with an error: {death.why}" if death.ran else f"cannot start: {death.why}"
+            if not (death.ran and place_crash(own, disk.name, death.time_ms, text)):
+                own.append(Event(death.time_ms, disk.name, disk.gid, "error", 0, text))
+        staged += zip(accumulate(map(_stage, own), max), own, strict=True)
+    return [event for _, event in sorted(staged, key=lambda one: one[0])]
+
+
+def _stage(event: Event) -> tuple[int, int]:
+    return event.term, _ELECTION_STEPS.get(event.kind, 0)
+
+
+def _with_entries(journals: Sequence[Event], entries: Sequence[Event]) -> list[Event]:
+    """Add the events of entries. An election that only an entry shows goes before its followers, and before the crash that
+    has kept it out of the leader's journal."""
+    found = list(journals)
+    for elected in (event for event in entries if event.kind == "leader"):
+        for number, event in enumerate(found):
+            if (event.kind, event.peer, event.term) == ("crash", elected.peer, elected.term):
+                found[number] = replace(event, order_ms=max(event.place(), elected.place()))
+        later = (number for number, event in enumerate(found) if _stage(event) > _stage(elected))
+        found.insert(next(later, len(found)), elected)
+    return found + [event for event in entries if event.kind != "leader"]
+
+
+def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list[Event]:
+    """Say which configuration each controller had when it had caught up, if the entries at hand show that."""
+    in_force = [put for put, committed in _config_writes(group) if (put.record, committed) == ("current", "yes")]
+    whole_from = max((trace.first for trace in group.traces.values()), default=0) if group.gaps(damaged=True) else 0
+
+    def told(event: Event) -> Event:
+        nums = [put.num for put in in_force if whole_from <= put.index <= (event.index or 0) and put.term <= event.term]
+        return replace(event, text=f"{event.text}: configuration {nums[-1]}") if nums else event
+
+    return [told(event) if event.kind == "caught-up" else event for event in journals]
 
 
 def place_crash(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
@@ -112,82 +126,13 @@ def place_crash(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
         if (event.peer, event.kind) == (peer, "crash") and (event.until_ms is None or time_ms <= event.until_ms):
             starts = (one.time_ms for one in found if (one.peer, one.kind, one.boot) == (peer, "start", event.boot))
             if next(starts, 0) <= time_ms:
-                found[number] = replace(event, time_ms=time_ms, until_ms=None, text=text)
+                found[number] = Event(time_ms, peer, event.gid, "crash", event.term, text, boot=event.boot)
                 return True
     return False
 
 
-_WORDS = {
-    "start": "starts, number {boot}",
-    "stop": "stops cleanly",
-    "pre-candidate": "asks whether it could win an election after term {term}",
-    "candidate": "asks for votes in term {term}",
-    "vote": "votes for peer {peer} in term {term}",
-    "leader": "leads term {term}",
-    "follow": "follows peer {peer} in term {term}",
-    "snapshot installed": "has installed a snapshot of the state, which its leader sent",
-    "went back in time": "lacks entries that it had acknowledged: it went back in time",
-    "fills again": "fills a peer again that went back in time",
-    "forked": "sees that its group contradicts its own history: writes may be lost",
-    "recovered": "has caught up with its leader, and may vote",
-}
-
-
-def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterator[Event]:
-    """The events in a peer's journal, in its order. The logs of `others` help to date its crashes."""
-    runs = [run for one in (trace, *others) if one.gid == trace.gid for run in (*one.kept, *one.runs)]
-    last: Row | None = None
-    role, starts = "", iter(starts_in(trace.journal))
-    elections, resumed_ms = election_reasons(trace.journal, trace.head.peer), -AT_ONCE_MS
-    for record in trace.journal:
-        name = str(record["name"])
-        if name == "start" and last is not None and last["name"] != "stop":
-            led_ms = min(_led_until(trace, last["boot"], runs), record["time_ms"])
-            yield _crash(trace, last, max(last["time_ms"], led_ms), record["time_ms"])
-        before, last = last, record
-        if name == "alive" or name.startswith(FACTS) or name in EXPLAINING:  # each belongs to another event
-            continue
-        if noted := noted_event(name):
-            kind, text, lasted_ms = noted
-            began_ms, until_ms = max(record["time_ms"] - lasted_ms, 0), record["time_ms"] if lasted_ms else None
-            resumed_ms = until_ms or resumed_ms
-            yield _event(trace, began_ms, kind, record["term"], text, until_ms=until_ms, boot=record["boot"])
-            continue
-        reason = (
-            elections.get((record["boot"], record["term"]), Reason()) if name in ("candidate", "leader") else Reason()
-        )
-        kind = "journal" if name not in _WORDS else "snapshot" if name == "snapshot installed" else name
-        words = _WORDS.get(name, "{name} in term {term}")
-        if name == "follow" and record["peer"] is None:
-            kind, words = "step-down", "steps down in term {term}"
-            reason = step_down_reason(before, was_paused=record["time_ms"] <= resumed_ms + AT_ONCE_MS)
-            if role.endswith("candidate"):
-                words = "stops asking for votes in term {term}"
-        role = name if name in ("pre-candidate", "candidate", "leader") else role
-        start = next(starts) if name == "start" else None
-        text = words.format_map(record) + (f": {start.text}" if start else reason.words)
-        more = {"other": record["peer"], "boot": record["boot"], "start": start, "cause": reason.cause}
-        yield _event(trace, record["time_ms"], kind, record["term"], text, **more)
-    if last is not None and last["name"] != "stop" and not trace.head.running:
-        # It ran at least until its latest entry was created.
-        alive_ms = max(
-            last["time_ms"],
-            _led_until(trace, last["boot"], runs),
-            *(run["to_ms"] for run in (*trace.kept, *trace.runs)),
-        )
-        yield _crash(trace, last, alive_ms, None)
-
-
-def _led_until(trace: PeerTrace, boot: int, runs: Iterable[Row]) -> int:
-    """The time of the last entry that the peer created as a leader during one start; 0 if no log has one."""
-    terms = {line["term"] for line in trace.journal if (line["name"], line["boot"]) == ("leader", boot)}
-    return max((run["to_ms"] for run in runs if run["term"] in terms), default=0)
-
-
 ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate", "pre-candidate")
 """After an event of one of these kinds, its peer does not lead."""
-AT_ONCE_MS = 100
-"""A leader that steps down within this time of another event has done so because of that event."""
 
 
 def _deposed(group: Sequence[Event]) -> Iterator[Event]:
@@ -218,7 +163,17 @@ def _deposed(group: Sequence[Event]) -> Iterator[Event]:
                 f"has not learned yet that {new.peer} leads term {new.term}: {why}",
                 end.time_ms if end else None,
             )
-            yield Event(new.time_ms, old.peer, old.gid, "deposed", old.term, text, until_ms=until_ms, cause=cause)
+            yield Event(
+                new.time_ms,
+                old.peer,
+                old.gid,
+                "deposed",
+                old.term,
+                text,
+                until_ms=until_ms,
+                cause=cause,
+                is_interval=True,
+            )
 
 
 def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:
@@ -247,12 +202,6 @@ def _some_leader(group: GroupHistory) -> str:
     return next((name for name, one in group.traces.items() if one.head.store == "kvsrv"), f"group-{group.gid}")
 
 
-def _crash(trace: PeerTrace, last: Row, since_ms: int, until_ms: int | None) -> Event:
-    when = "after this" if until_ms is None else f"between this and its next start at {clock(until_ms)}"
-    text = f"crashed or was killed {when} (start {last['boot']}, no stop is recorded)"
-    return _event(trace, since_ms, "crash", last["term"], text, until_ms=until_ms, boot=last["boot"])
-
-
 # --- clocks ----------------------------------------------------------------------------------------------------------
 
 STEP_MS = 1000
@@ -267,7 +216,7 @@ def _clocks(group: Sequence[PeerTrace]) -> Iterator[Event]:
         for before, after in pairwise(trace.journal):
             if after["time_ms"] < before["time_ms"] - STEP_MS:
                 text = f"its clock went back by {span(before['time_ms'] - after['time_ms'])}"
-                yield _event(trace, after["time_ms"], "clock", after["term"], text)
+                yield Event(after["time_ms"], trace.name, trace.gid, "clock", after["term"], text)
     worst: dict[tuple[str, str], tuple[int, int, int]] = {}
     for ahead, behind, by_ms, time_ms, term in _differences(group):
         worst[ahead, behind] = max(worst.get((ahead, behind), (STEP_MS, 0, 0)), (by_ms, time_ms, term))
@@ -300,10 +249,6 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
                 yield won[run["term"]][0], behind, run["to_ms"] - led_ms, run["to_ms"], run["term"]
 
 
-def _event(trace: PeerTrace, time_ms: int, kind: str, term: int, text: str, **more: Any) -> Event:
-    return Event(time_ms, trace.name, trace.gid, kind, term, text, **more)
-
-
 def _log(group: GroupHistory, journals: Sequence[Event]) -> Iterator[Event]:
     """The events in the log entries of a group, each once. They belong to the leader that appended the entry."""
     gid = group.gid
@@ -326,15 +271,35 @@ def _log(group: GroupHistory, journals: Sequence[Event]) -> Iterator[Event]:
         yield Event(told.time_ms, name, gid, found[0], told.term, words, index=told.index)
 
 
-def _in_log_order(group: Sequence[PeerTrace], found: Iterable[Event]) -> list[Event]:
-    """No event stands before an earlier entry. One without a time stands no earlier than the first time in its term."""
+def _in_log_order(group: Sequence[PeerTrace], found: Iterable[Event], journals: Sequence[Event]) -> list[Event]:
+    """Place each event after the earlier entries, and after the election of its term. One without a time stands as early as
+    that allows; if no journal has the election, at the first time in its term."""
     runs = sorted(
         (run["from_ms"], run["term"]) for trace in group for run in (*trace.kept, *trace.runs) if run["from_ms"]
     )
     begins = {term: from_ms for from_ms, term in reversed(runs)}
+    for event in journals:
+        if event.kind == "follow":
+            begins[event.term] = min(begins.get(event.term, event.time_ms), event.time_ms)
+    elected = _election_times(journals)
     ordered = sorted(found, key=lambda event: (event.term, event.index))
-    times = accumulate((event.time_ms or begins.get(event.term, 0) for event in ordered), max)
+    times = accumulate(
+        (max(event.time_ms, elected.get(event.term, 0)) or begins.get(event.term, 0) for event in ordered), max
+    )
     return [replace(event, order_ms=time_ms) for event, time_ms in zip(ordered, times, strict=True)]
+
+
+def _election_times(journals: Sequence[Event]) -> dict[int, int]:
+    """Return when the leader of each term was elected. Without its own line, the last step before it is followed counts."""
+    times: dict[int, int] = {}
+    decided: set[int] = set()
+    for event in sorted(journals, key=Event.place):
+        if event.kind in _ELECTION_STEPS and event.term not in decided:
+            if event.kind != "follow":
+                times[event.term] = event.time_ms
+            if event.kind in ("leader", "follow"):
+                decided.add(event.term)
+    return times
 
 
 _DOUBTS = {"yes": "", "unknown": " (not known to be committed)", "no": " (not committed: it had no effect)"}

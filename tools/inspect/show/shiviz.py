@@ -23,7 +23,9 @@ from shardkv.tools.common.failure import NEGATIVE, fail
 from shardkv.tools.inspect.answers import ConfigRecord, Members, Move
 from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.traces import PeerTrace
-from shardkv.tools.inspect.judge.timeline import ENDS_LEADERSHIP, journal_events
+from shardkv.tools.inspect.judge.crashes import Evidence
+from shardkv.tools.inspect.judge.journal_events import journal_events
+from shardkv.tools.inspect.judge.timeline import ENDS_LEADERSHIP
 from shardkv.tools.inspect.words import clock
 
 PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
@@ -54,7 +56,7 @@ def shiviz(groups: Collection[GroupHistory]) -> Iterator[str]:
 
 def graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
     """All events with their edges, by host."""
-    hosts = {name: _own(trace) for group in groups for name, trace in group.traces.items()}
+    hosts = {name: _own(trace, group) for group in groups for name, trace in group.traces.items()}
     for group in groups:
         _elections(list(group.traces.values()), hosts)
     _moves(groups, hosts)  # before `_entries`, whose events end a leadership
@@ -66,10 +68,9 @@ def graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
     return [node for nodes in hosts.values() for node in nodes]
 
 
-def _own(trace: PeerTrace) -> list[HostEvent]:
-    return [
-        HostEvent(trace.name, f"{clock(e.time_ms)} {e.text}", e.kind, e.term, e.other) for e in journal_events(trace)
-    ]
+def _own(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
+    found = journal_events(trace, Evidence(list(group.traces.values())))
+    return [HostEvent(trace.name, f"{clock(e.time_ms)} {e.text}", e.kind, e.term, e.other) for e in found]
 
 
 def _elections(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:

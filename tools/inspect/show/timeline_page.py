@@ -29,12 +29,15 @@ from shardkv.tools.inspect.ask.group_history import Fork, GroupHistory, groups_o
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.configs import Configuration
+from shardkv.tools.inspect.judge.event import Event, end_of
 from shardkv.tools.inspect.judge.reasons import NO_MAJORITY
-from shardkv.tools.inspect.judge.timeline import Event, journal_events
+from shardkv.tools.inspect.show.crash_table import crash_table
 from shardkv.tools.inspect.words import clock, counted, ranges, span
 
 CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""
+OPEN_END = 0.08
+"""A crash without a later start gets at least this share of the chart, so that its open interval can be seen."""
 EXPLAINED_MAX = 4
 """The text above the chart explains so many leaders."""
 _DEPOSED = {
@@ -53,11 +56,13 @@ ROLE_AFTER = {
 SIGNS = (
     Kind("start", "starts", "sign", sign="►"),
     Kind("stop", "stops in good order", "sign", sign="■"),
-    Kind("crash", "crashed or was killed", "sign", BAD, "✕"),
+    Kind("crash", "crashed or was killed, probably within the dashed bar around it", "sign", BAD, "✕"),
     Kind("error", "cannot start, or ends with an error", "sign", BAD, "!"),
     Kind("pause", "a leader is paused", "sign", BAD, "‖"),
     Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘"),
     Kind("request", "is asked for a change", "sign", sign="?"),
+    Kind("truncation", "drops entries that were never committed", "sign", sign="✂"),
+    Kind("caught-up", "has caught up with its leader", "sign", sign="✓"),
     Kind("vote", "votes", "sign", sign="◦"),
     Kind("members", "the members of the group change", "sign", sign="◆"),
 )
@@ -66,7 +71,8 @@ KINDS = (
     Kind("move", "shards move to their new groups", "half", 3, told=True),
     *ROLES,
     Kind("deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True),
-    Kind("down", "crashed at some time in here", "dashed", BAD),
+    Kind("unknown", "unknown: it may still have run, and led; no disk says", "dashed", QUIET, told=True),
+    Kind("down", "probably down: another peer has missed it", "half", BAD, told=True),
     *SIGNS,
     Kind("silent", "keeps no journal", "dashed", QUIET),
     Kind("gone", "has no directory that can be read", "faint", BAD),
@@ -95,20 +101,20 @@ def page(
     forks: Mapping[int, Sequence[Fork]] | None = None,
 ) -> Page:
     """The page, without a verdict. Events without a time are only in the list.
-    `old` are further disks, whose events are not among those `found`. `forks` are those of each group."""
-    found = sorted([*found, *(event for trace in old for event in journal_events(trace))], key=Event.place)
+    `old` are further disks, whose events are among those `found`. `forks` are those of each group."""
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
     begin = min((event.time_ms for event in shown), default=0)
-    end = max((event.time_ms for event in shown), default=0)
+    end = end_of(shown)
     end = max([end, *(run["to_ms"] for trace in traces for run in (*trace.kept, *trace.runs) if shown)])
-    axis = Axis(0.0, max(end - begin, 1) / 1000, unit="s", zero_ms=begin)
+    open_ms = max((event.time_ms for event in shown if event.is_interval and event.until_ms is None), default=0)
+    is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
+    edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
+    axis = Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
     text = f"{_crashes(found, traces)} {len(shown)} events in {span(end - begin)}, from {clock(begin)} UTC."
     if len(shown) < len(found):
         text += f" Without a time: {len(found) - len(shown)} more."
-    # A leader without a journal has led at least since the first time in its term.
-    drawn = [replace(one, time_ms=one.time_ms or one.order_ms) if one.kind == "leader" else one for one in found]
-    drawn = [event for event in drawn if event.time_ms]
+    drawn = list(_drawn(found))
     lanes = [*_changes(configs, begin, axis.end), *_peers(traces, configs, drawn, begin, axis.end)]
     hint = "Times are in UTC." + " Drag across the chart to list only the entries of that range." * bool(browser)
     blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _lost_leaders(shown) + hint, timed=True)]
@@ -116,6 +122,8 @@ def page(
         lane, grid = _steps(steps, begin)
         lanes.append(lane)
         blocks.append(grid)
+    if (crashes := crash_table(found)).rows:
+        blocks.append(crashes)
     if browser is not None:
         blocks.append(browser)
     groups = groups_of(traces)
@@ -125,6 +133,20 @@ def page(
         blocks.append(_shards(configs))
     blocks.append(_events([event for event in found if event.kind != "client"], begin))
     return Page(f"What happened in cluster {traces[0].head.cluster[:8]}", blocks, text)
+
+
+def _drawn(found: Sequence[Event]) -> Iterator[Event]:
+    """Yield the events that have a place in the chart. An entry goes to the lane of the disk that has led its term."""
+    elections = {(event.gid, event.term): event for event in found if event.kind == "leader"}
+    for event in found:
+        election = elections.get((event.gid, event.term), event)
+        if event.kind == "leader" and not event.boot and event.place():
+            successors = (
+                one.place() for (gid, term), one in elections.items() if gid == event.gid and term > event.term
+            )
+            yield replace(event, time_ms=event.place(), until_ms=min(successors, default=None))
+        elif event.time_ms:
+            yield replace(event, peer=election.peer) if event.kind == "members" else event
 
 
 def _crashes(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
@@ -206,27 +228,37 @@ def _removed_ones(group: Sequence[PeerTrace], members: Mapping[str, bool]) -> se
 
 
 def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
+    """Return the spans of one disk's lane."""
+
+    def at(time_ms: int | None) -> float:
+        return end if time_ms is None else (time_ms - begin) / 1000
+
     signs = {kind.name for kind in SIGNS}
-    spans: list[Span] = []
+    bars: list[Span] = []
+    marks: list[Span] = []
     changes = []
     for event in events:
-        at = (event.time_ms - begin) / 1000
-        if event.kind in ROLE_AFTER:
-            changes.append((at, ROLE_AFTER[event.kind], event.term))
+        since, until = at(event.time_ms), at(event.until_ms)
+        if event.kind == "leader" and not event.boot:  # only its entry is left, which may be from an earlier disk
+            text = f"was elected in term {event.term}; how long it led is unknown, because its journal is missing"
+            bars.append(Span("unknown", since, until, text, f"term {event.term}, end unknown"))
+        elif event.kind in ROLE_AFTER:
+            changes.append((since, ROLE_AFTER[event.kind], event.term))
         if event.kind == "deposed":
-            until = end if event.until_ms is None else (event.until_ms - begin) / 1000
-            spans.append(Span("deposed", at, until, event.text, (event.cause or "deposed").replace("-", " ")))
+            bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
         elif event.cause == NO_MAJORITY:
-            spans.append(Span(NO_MAJORITY, at, None, event.text))
-        elif event.kind == "crash" and event.until_ms is not None:
-            until = (event.until_ms - begin) / 1000
-            spans.append(Span("down", at, until, event.text))
-            at = (at + until) / 2
-        if event.kind in signs:
-            spans.append(Span(event.kind, at, None, event.text))
+            marks.append(Span(NO_MAJORITY, since, None, event.text))
+        elif event.kind == "crash" and event.is_interval:
+            missed = at(event.likely_until_ms or event.until_ms)
+            bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "unknown"))
+            if event.likely_until_ms:
+                bars.append(Span("down", missed, until, "is probably down", "probably down"))
+            marks.append(Span("crash", (since + missed) / 2, None, event.text))
+        elif event.kind in signs:
+            marks.append(Span(event.kind, since, None, event.text))
     if not changes:
-        spans.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
-    return [*roles(changes, end, begin), *spans]
+        bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
+    return [*roles(changes, end, begin), *bars, *marks]
 
 
 def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:

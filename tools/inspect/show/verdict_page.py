@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from shardkv.tools.inspect.ask.gather import Progress
 from shardkv.tools.inspect.ask.group_history import groups_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, readable_traces
 from shardkv.tools.inspect.judge.findings import Verdict
-from shardkv.tools.inspect.judge.timeline import Event, configurations, events, journal_events
+from shardkv.tools.inspect.judge.timeline import Event, configurations, events
 from shardkv.tools.inspect.show.log_browser import log_browser
 from shardkv.tools.inspect.show.timeline_page import page
 from shardkv.tools.inspect.show.verdict_text import (
@@ -43,12 +43,12 @@ def traces_of(verdict: Verdict) -> list[PeerTrace]:
 def verdict_page(
     verdict: Verdict,
     traces: Sequence[PeerTrace],
-    found: Sequence[Event] | None = None,
     progress: Progress = lambda done, total: None,
     *,
     redact: bool = False,
+    amend: Callable[[list[Event]], list[Event]] = list,
 ) -> Page:
-    """`found` are the events, if they are not just those of the traces. `redact` replaces each value by a salted hash."""
+    """Build the page. `amend` adds what a test knows to the events. `redact` replaces each value by a salted hash."""
     whole = Page("What happened", [])
     if traces:
         hidden = {"salt": os.urandom(16).hex(), "keep_keys": True} if redact else {}
@@ -56,9 +56,8 @@ def verdict_page(
         old = old_traces((one for one in readable_traces(others) if one.head.cluster == verdict.cluster), traces)
         configs = configurations(groups_of(traces))
         progress(0, 1)
-        found = events(traces) if found is None else found
-        story = [*found, *(event for trace in old for event in journal_events(trace))]
-        browser, parted = log_browser([*traces, *old], configs, story, hidden)
+        found = amend(events(traces, old))
+        browser, parted = log_browser([*traces, *old], configs, found, hidden)
         whole = page(traces, found, configs, browser, old, parted)
     peers = Grid("Peers", COLUMNS, 2)
     for peer in verdict.peers:

@@ -1,0 +1,123 @@
+"""Collect the lines of a node's journal until its log is next written.
+
+Most lines come from the Raft core. This module adds those that no rule of Raft needs: when another peer was last known to
+run, which dates that peer's crash, and when this peer has caught up after its start.
+
+**The rule of this module**: a line never causes a write. The lines that still wait at a crash are lost.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+
+from shardkv.raftlog.journal_lines import CAUGHT_UP, LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE
+from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, SnapshotChunk
+from shardkv.raftlog.state import CoreState, JournalEvent, Leader
+from shardkv.raftlog.storage import JournalRecord
+from shardkv.raftlog.types import Mode, PeerId
+
+SAME_LOSS_S = 1.0
+"""The transport reports several failed dials for one lost connection. They are less than this far apart."""
+LOSSES_PER_TERM = 16
+"""So many losses of one peer are recorded in a term. A peer in a crash loop must not push elections out of the journal."""
+
+
+class NodeJournal:
+    """The journal lines that are not on disk yet."""
+
+    def __init__(self, state: CoreState, wall_ms: Callable[[], int]) -> None:
+        self._state, self._wall_ms = state, wall_ms
+        self._lines: list[JournalRecord] = []
+        self._heartbeat: tuple[PeerId, Heartbeat] | None = None
+        self._unreachable_at: dict[PeerId, float] = {}
+        self._losses: Counter[PeerId] = Counter()
+        self._losses_term = 0
+        self.is_catching_up = state.boot > 1 or state.mode is Mode.RECOVERING
+        self._goal = 0
+        """The leader has committed at least this index. Only its first entries make the goal final."""
+        self._goal_is_final = False
+        self._caught_up: tuple[int, JournalRecord] | None = None
+
+    def add(self, events: Sequence[JournalEvent]) -> None:
+        """Add a line for each event, with the present time."""
+        if any(event.name in ("pre-candidate", "vote", "stop") for event in events):
+            self._add_last_heartbeat()
+        time_ms, boot = self._wall_ms(), self._state.boot
+        self._lines.extend(JournalRecord(time_ms, boot, e.name, e.term, e.peer) for e in events)
+        del self._lines[128:-128]  # a peer that is cut off saves nothing, and its first lines say how that began
+
+    def take(self) -> list[JournalRecord]:
+        """Return the waiting lines, and forget them. The caller must write them."""
+        lines, self._lines = self._lines, []
+        return lines
+
+    def see(self, envelope: Envelope) -> None:
+        """Learn from a message that the core has just processed."""
+        message = envelope.message
+        if type(message) is Heartbeat and message.time_ms and message.term == self._state.term:
+            self._heartbeat = envelope.sender, message
+        if self.is_catching_up and not self._goal_is_final and message.term == self._state.term:
+            if isinstance(message, AppendEntries) and message.commit:  # a check for a rollback has none
+                self._set_goal(message.commit)
+                self._goal_is_final = True
+            elif isinstance(message, SnapshotChunk):
+                self._set_goal(message.snapshot[1].index)
+
+    # --- other peers' signs of life ----------------------------------------------------------------------------------
+
+    # A sign of life has the time at which a heartbeat was sent. The time at which a message arrives proves nothing: it may
+    # have waited in a socket while this peer was paused.
+
+    def unreachable(self, peer: PeerId, now: float) -> None:
+        """Record that `peer` cannot be dialled, and when it was last known to run."""
+        state = self._state
+        if not self._count_loss(peer, now):
+            return
+        self._add_last_heartbeat()
+        progress = state.role.progress.get(peer) if isinstance(state.role, Leader) else None
+        if progress is not None and progress.lease_from > -inf:
+            sent_ms = max(int(self._wall_ms() - 1000 * (now - progress.lease_from)), 0)
+            self.add([JournalEvent(LAST_ANSWER.format(progress.incarnation, sent_ms), state.term, peer)])
+        self.add([JournalEvent(UNREACHABLE, state.term, peer)])
+
+    def _count_loss(self, peer: PeerId, now: float) -> bool:
+        """Count a failed dial, and return whether it deserves a line."""
+        if self._losses_term != self._state.term:
+            self._losses_term, self._losses = self._state.term, Counter()
+        is_new = now - self._unreachable_at.get(peer, -inf) > SAME_LOSS_S
+        self._unreachable_at[peer] = now
+        self._losses[peer] += is_new
+        return is_new and self._losses[peer] <= LOSSES_PER_TERM
+
+    def _add_last_heartbeat(self) -> None:
+        if self._heartbeat is not None:
+            leader, heartbeat = self._heartbeat
+            self._heartbeat = None
+            self.add([JournalEvent(LAST_HEARTBEAT.format(heartbeat.time_ms), heartbeat.term, leader)])
+
+    # --- the end of a recovery ---------------------------------------------------------------------------------------
+
+    def check_caught_up(self) -> None:
+        """Add the line `CAUGHT_UP` if it is due. Call this before each save, so that it is written with the last entries."""
+        state, last = self._state, self._state.log.last
+        if isinstance(state.role, Leader):
+            self.is_catching_up = False
+        elif self._caught_up is not None:
+            self.is_catching_up = not self._goal_is_final and self._caught_up[1].term == state.term
+        elif state.leader is not None and not state.needs_snapshot:
+            # A log that ends in the leader's term is a prefix of the leader's, with all that earlier leaders committed.
+            has_everything = last.term == state.term and last.index >= self._goal
+            if has_everything:
+                self.add([JournalEvent(CAUGHT_UP.format(last.index), state.term, state.leader)])
+                self._caught_up = last.index, self._lines[-1]
+
+    def _set_goal(self, commit: int) -> None:
+        """Take back a line that has come too early. A heartbeat does not tell a peer that it is behind; entries do."""
+        self._goal = commit
+        if self._caught_up is not None and self._caught_up[0] < commit:
+            with suppress(ValueError):  # if the line is on disk already, the next one supersedes it
+                self._lines.remove(self._caught_up[1])
+            self._caught_up = None

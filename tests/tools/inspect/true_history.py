@@ -1,0 +1,233 @@
+"""Play a random history of mostly idle controllers, and record what really happens, without a look at any journal."""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import trio
+
+from shardkv.raftlog.state import Leader
+from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
+from shardkv.tools.sim.cluster import start_cluster
+from shardkv.tools.sim.directories import write_directories
+from shardkv.tools.sim.watch import Watch, WatchedCore
+from shardkv.tools.sim.world import simulate
+from shardkv.tools.simnet.base.current import for_real
+
+FAULTS = ("restart", "stop", "pause", "cut_off", "kill_unseen", "blackout", "replace", "remove", "kill_successor")
+
+
+@dataclass
+class Fact:
+    """`key` tells it from others of its kind in one run. It is `saved` when the peer's log was written after it."""
+
+    kind: str
+    time_ms: int
+    key: object = None
+    saved: bool = True
+    needs_index: int = 0
+
+
+@dataclass
+class Run:
+    """A controller from a start to its end. `disk` is the directory that has its journal in the end, if any has."""
+
+    peer: str
+    disk: str | None
+    boot: int
+    committed_before: int
+    facts: list[Fact]
+    log: dict[int, int] = field(default_factory=dict)
+    reached: dict[int, int] = field(default_factory=dict)
+    """When its log first ended at each index with an entry of the present term."""
+    witnessed: bool = False
+    """It was killed while the others ran, and they have written to their disks since."""
+    recovers: bool = False
+    """It has followed a leader after a restart, and has written to its disk since."""
+
+
+class History:
+    """The faults of one seed, and the truth about them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.runs: dict[WatchedCore, Run] = {}
+        self.changes: dict[int, tuple[int, int]] = {}
+        """By the number of a configuration: when it was asked for, and when the answer came."""
+        self.committed_terms: set[int] = set()
+
+    def play(self, seed: int, monkeypatch, faults: tuple[str, ...] = ()) -> None:
+        """Play five random faults, or else these `faults`, which strike the leader and lose no disk."""
+        self.chosen = faults
+        start = WatchedCore.__init__
+
+        def look(core):
+            self._look(core)
+
+        def start_and_look(core, *args):
+            start(core, *args)
+            look(core)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(WatchedCore, "__init__", start_and_look)
+            patch.setattr(WatchedCore, "_look", look)
+            simulate(self._body, seed=seed, tcp=True)
+
+    # --- the record ----------------------------------------------------------------------------------------------------
+
+    def _now_ms(self) -> int:
+        return self.world._wall_ms("")
+
+    def _look(self, core: WatchedCore) -> None:
+        if core._gid:
+            return
+        state, now_ms = core.state, self._now_ms()
+        if core not in self.runs:
+            name, committed = f"server-0-{state.me}", max((one.state.commit for one in self.runs), default=0)
+            self.runs[core] = Run(name, name, state.boot, committed, [Fact("start", now_ms)])
+        run = self.runs[core]
+        if isinstance(state.role, Leader) and all(fact.key != state.term for fact in run.facts):
+            run.facts.append(Fact("leader", now_ms, state.term, False, state.role.term_start))
+        if run.log.get(state.log.last.index) != state.log.last.term:
+            log = {
+                index: state.log.term_at(index) for index in range(state.log.base.index + 1, state.log.last.index + 1)
+            }
+            gone = [index for index, term in run.log.items() if log.get(index, term) != term]
+            if gone:
+                run.facts.append(Fact("truncation", now_ms, (gone[0], max(run.log)), False, gone[0]))
+            run.log = log
+        if state.log.last.term == state.term:
+            run.reached.setdefault(state.log.last.index, now_ms)
+        for fact in run.facts:
+            fact.saved |= state.durability.stable >= fact.needs_index
+        self.committed_terms.add(state.log.term_at(state.commit))
+
+    def _run_of(self, name: str) -> Run:
+        return [run for run in self.runs.values() if run.peer == name][-1]
+
+    # --- the faults ----------------------------------------------------------------------------------------------------
+
+    async def _body(self, world) -> None:
+        self.world, self.rng, world._watch = world, world.rng("history"), Watch(invariants=False)
+        self.cluster = await start_cluster(world, groups=2, replicas=1, shards=2)
+        self.control = self.cluster.controller_client()
+        for fault in self.chosen or self.rng.sample(FAULTS, 5):
+            await self.cluster.settle(0)
+            await trio.sleep(self.rng.choice((1.5, 4, 15)) + self.rng.random())
+            leader = await self.cluster.leader(0)
+            victim = leader if self.chosen else self.rng.choice([leader, leader, *self.cluster.addresses(0)])
+            await getattr(self, f"_{fault}")(victim)
+        await self._idle()
+        for name in self.cluster.addresses(0):
+            await self._kill(name)
+        with for_real():
+            write_directories(self.cluster._raft_groups(), self.folder)
+
+    async def _idle(self) -> None:
+        await trio.sleep(self.rng.uniform(3, 8))
+
+    async def _kill(self, name: str) -> Run:
+        run = self._run_of(name)
+        run.facts.append(Fact("crash", self._now_ms()))
+        await self.cluster.kill(name)
+        return run
+
+    async def _change(self) -> None:
+        asked_ms, config = self._now_ms(), await self.control.query()
+        num = await self.control.move(0, 3 - config.shards[0])
+        self.changes[num] = asked_ms, self._now_ms()
+
+    async def _restart(self, name: str) -> None:
+        (await self._kill(name)).witnessed = True
+        await self._idle()
+        await self._change()
+        if self.rng.random() < 0.3:
+            await self.cluster.snapshot(0)
+        await self.cluster.start(name)
+        await self._idle()
+        await self._change()
+        self._run_of(name).recovers = True
+
+    async def _stop(self, name: str) -> None:
+        await self.cluster.stop(name)
+        self._run_of(name).facts.append(Fact("stop", self._now_ms()))
+        await self._idle()
+        await self.cluster.start(name)
+
+    async def _pause(self, name: str) -> None:
+        self.cluster.pause(name)
+        await self._idle()
+        if self.rng.random() < 0.5:
+            self.cluster.resume(name)
+        else:
+            await self._kill(name)
+            await self.cluster.start(name)
+
+    async def _cut_off(self, name: str) -> None:
+        """A leader appends entries that reach nobody. It may outlive the election of its successor."""
+        group, peer = self.cluster._find(name)
+        self.cluster.isolate(name)
+        for _ in range(self.rng.randint(1, 3)):
+            group.peers[peer].node.compact_to(1 << 30, prepare=True)
+        await self._idle()
+        if self.rng.random() < 0.5:
+            await self._kill(name)
+            await self.cluster.start(name)
+        self.cluster.heal()
+
+    async def _kill_unseen(self, name: str) -> None:
+        """The others are paused, so they get its last messages and miss it only much later."""
+        others = [other for other in self.cluster.addresses(0) if other != name]
+        for other in others:
+            self.cluster.pause(other)
+        await trio.sleep(self.rng.uniform(0, 1.5))
+        await self._kill(name)
+        await trio.sleep(10)
+        for other in others:
+            self.cluster.resume(other)
+        await self._idle()
+        await self.cluster.start(name)
+
+    async def _blackout(self, _: str) -> None:
+        for name in self.cluster.addresses(0):
+            await self._kill(name)
+        await self._idle()
+        for name in self.cluster.addresses(0):
+            await self.cluster.start(name)
+
+    async def _kill_successor(self, _: str) -> None:
+        """The next leader dies at once, perhaps before it has saved its election."""
+        group, first = self.cluster._group(0), await self.cluster.leader(0)
+        await self._kill(first)
+        await self.world._until(lambda: bool(group.leaders()), 0.0005)
+        await self._kill(second := group.names[group.leaders()[0]])
+        await self._idle()
+        for name in (first, second):
+            await self.cluster.start(name)
+
+    async def _replace(self, name: str) -> None:
+        await self._kill(name)
+        await self._idle()
+        self._set_aside(name, name + REPLACED if self.chosen or self.rng.random() < 0.7 else None)
+        await self.cluster.replace(name)
+
+    async def _remove(self, name: str) -> None:
+        await self.cluster.add_peer(0)
+        await self._kill(name)
+        await self._idle()
+        self._set_aside(name, name + REMOVED)
+        await self.cluster.remove_peer(name)
+
+    def _set_aside(self, name: str, directory: str | None) -> None:
+        """Keep a peer's disk under another name, as the commands do, or lose it."""
+        for run in self.runs.values():
+            if run.disk == name:
+                run.disk = directory
+        if directory:
+            group, peer = self.cluster._find(name)
+            alone = copy(group)
+            alone.names = {peer: name}
+            with for_real():
+                write_directories([alone], self.folder)[0].rename(self.folder / directory)
