@@ -19,7 +19,7 @@ from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import PORTS_VARIABLE
 from shardkv.tools.pytest_plugin.items import half_of
 from shardkv.tools.pytest_plugin.sweep import SUMMARY
-from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # fixtures
+from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
 from tests.no_skips import NoSkips
 from tests.tidy_rules import LINKED

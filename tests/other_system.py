@@ -1,17 +1,17 @@
 """Makes this Python look like that of another system, as far as names go. The kernel stays Linux, and so does Trio, which
 must be loaded before."""
 
-import ctypes
+import ctypes  # noqa: F401
 import fcntl
 import os
 import select
 import signal
 import socket
-import subprocess
+import subprocess  # noqa: F401
 import sys
 import time
 
-import trio
+import trio  # noqa: F401
 
 NOT_ON_MACOS = {
     os: "O_PATH O_DIRECT O_TMPFILE O_NOATIME fdatasync posix_fallocate posix_fadvise pipe2 sched_getaffinity pidfd_open "
@@ -32,11 +32,11 @@ NOT_ON_WINDOWS = {
 
 def become(system):
     """`system` is "darwin" or "win32"."""
-    import asyncio  # these choose by `sys.platform` when they are loaded
-    import ssl
-    import uuid
+    import asyncio  # noqa: F401  # these choose by `sys.platform` when they are loaded
+    import ssl  # noqa: F401
+    import uuid  # noqa: F401
 
-    import click
+    import click  # noqa: F401
 
     for missing in (NOT_ON_MACOS, *([NOT_ON_WINDOWS] if system == "win32" else [])):
         for module, names in missing.items():

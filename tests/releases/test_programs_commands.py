@@ -83,7 +83,7 @@ def test_a_cluster_with_the_old_option_failpoints_and_keys(tmp_path: Path, monke
 
 
 def test_each_old_failpoint_and_planted_bug_has_a_successor() -> None:
-    import shardkv.peer.host  # it loads the failpoints
+    import shardkv.peer.host  # noqa: F401  # it loads the failpoints
 
     steps = ("purge", "start.mend", *(f"image.{step}" for step in ("clear", "stage", "intent", "flip", "reset")))
     for name in ("image.send", *(f"{step}.{when}" for step in steps for when in ("begin", "commit", "done"))):
