@@ -4,6 +4,7 @@
 2. Before the peer's first message, compare its Raft core with that. Then read the disk again: a start also writes, and what
    it spoils there would look right to the audit of the next start.
 3. When the peer has applied its log up to the recovered commit index, compare its state with the disk reader's replay.
+   Do so again at the last recovered entry, if the group commits that.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.storage import went_back
-from shardkv.raftlog.types import ZERO, HardState, Mode
+from shardkv.raftlog.types import ZERO, HardState, LogId, Mode
 from shardkv.store.engine import Engine
 from shardkv.tools.audit.facts import Facts, RaftFields, mode_words, state_facts, vote_facts
 from shardkv.tools.audit.results import Result
@@ -51,16 +52,16 @@ def begin_audit(
     if stored.starts == 0:  # a new disk has nothing to recover
         return no_audit
     report(Result(peer, "not", ENDED, is_update=False))
-    return _Restart(peer, stored, _expected_state(stored, state, machine), report).compare
+    return _Restart(peer, stored, _expected_states(stored, state, machine), report).compare
 
 
 class _Restart:
     """One restart, from the moment at which its disk has been read."""
 
-    def __init__(self, peer: str, before: Stored, state: Facts, report: Report) -> None:
+    def __init__(self, peer: str, before: Stored, states: dict[LogId, Facts], report: Report) -> None:
         self._peer = peer
         self._before = before
-        self._state = state
+        self._states = states
         self._report = report
         self._differences: dict[str, str] = {}
         self._gap = ""
@@ -76,14 +77,14 @@ class _Restart:
         self._compare_with_old_disk(running, was_emptied)
         self._compare_with_new_disk(running, after)
         if self._gap:  # the repaired disk says what there is to replay
-            self._state = _expected_state(after, rsm.writer.engine, rsm.machine)
+            self._states = _expected_states(after, rsm.writer.engine, rsm.machine)
         if _same_machine(rsm.machine) is None or rsm.sessions_max != SESSIONS_MAX:
             self._tell(OWN_MACHINE)
-        elif not self._state:
+        elif not self._states:
             self._tell(LOST_STATE)
         else:
             self._tell(NO_REPLAY)
-            self._await_replay(rsm, running.hard.commit)
+            self._await_replay(rsm, running.last)
 
     def _compare_with_old_disk(self, running: RaftFields, was_emptied: bool) -> None:
         before = self._before
@@ -122,16 +123,16 @@ class _Restart:
         if after.is_installing:
             self._differences["installation"] = "the peer runs, but its start has left a snapshot half installed"
 
-    def _await_replay(self, rsm: Rsm, commit: int) -> None:
-        slot = rsm.slot
+    def _await_replay(self, rsm: Rsm, last: LogId) -> None:
+        overlay = rsm.overlay
 
         def compare_state() -> None:
-            if rsm.applied.index < commit:
-                return
-            rsm.on_applied = None
-            if rsm.slot == slot and rsm.applied.index == commit:  # otherwise a snapshot has overtaken the replay
+            was_replaced = rsm.overlay is not overlay  # a snapshot has overtaken the replay
+            if was_replaced or rsm.applied.index >= last.index:
+                rsm.on_applied = None
+            if not was_replaced and (expected := self._states.get(rsm.applied)):
                 with suppress(*UNREADABLE):  # the test has damaged the state meanwhile
-                    self._note(self._state, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
+                    self._note(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
                     self._tell()
 
         rsm.on_applied = compare_state
@@ -160,8 +161,8 @@ def _running_fields(node: Node) -> RaftFields:
     )
 
 
-def _expected_state(stored: Stored, state: Engine | None, machine: StateMachine) -> Facts:
-    """Describe the state after the replay. The result is empty if the disk does not determine it."""
+def _expected_states(stored: Stored, state: Engine | None, machine: StateMachine) -> dict[LogId, Facts]:
+    """Return the result of `replay`, or nothing if the disk does not determine the state."""
     own_copy = _same_machine(machine)
     if own_copy is None or state is None or stored.raft is None or stored.raft.snapshot is None:
         return {}

@@ -93,13 +93,16 @@ def _members_after(members: Membership, entries: Sequence[Entry]) -> Membership:
     return unpack_membership(loads(changes[-1].data)) if changes else members
 
 
-def replay(raft: RaftFields, state: Engine, machine: VersionedMachine) -> Facts:
-    """Apply the committed entries in memory, as `shardkv inspect` does, and describe the result."""
+def replay(raft: RaftFields, state: Engine, machine: VersionedMachine) -> dict[LogId, Facts]:
+    """Apply the log in memory, as `shardkv inspect` does. Describe the state at the commit index and at the last entry."""
     with state.read() as meta:
         slot, time_ms, applied = read_slot(meta), read_time(meta), read_applied(meta)[0]
+    states = {}
     with closing(Player(machine, SlotEngine(state, machine.tables, slot), applied)) as player:
-        for entry in raft.entries[applied.index - raft.base.index : raft.hard.commit - raft.base.index]:
-            player.play(entry)
-            if entry.kind is EntryKind.COMMAND:
-                time_ms = max(time_ms, entry.time_ms)
-        return state_facts(machine, player.view, time_ms, raft.committed_members)
+        for index, members in ((raft.hard.commit, raft.committed_members), (raft.last.index, raft.members)):
+            for entry in raft.entries[player.at.index - raft.base.index : index - raft.base.index]:
+                player.play(entry)
+                if entry.kind is EntryKind.COMMAND:
+                    time_ms = max(time_ms, entry.time_ms)
+            states[player.at] = state_facts(machine, player.view, time_ms, members)
+    return states
