@@ -57,7 +57,7 @@ def powercut(
     failure has state wrong owed lost kept check.
     """
     from shardkv.tools.powercut.campaign import campaign
-    from shardkv.tools.powercut.program import CheckFails, record_program
+    from shardkv.tools.powercut.program import CheckFails, named, not_copied, record_program
     from shardkv.tools.powercut.recording import BadTrace
 
     checker = shlex.split(check)
@@ -66,6 +66,8 @@ def powercut(
     if keep is not None and keep.exists() and any(keep.iterdir()):
         fail(f"--keep: {keep} is not empty", USAGE)
     try:
+        if left_out := not_copied(Path.cwd()):  # said first, because it may be why the program fails
+            click.echo(f"hidden folders and virtual environments are not copied: {named(left_out)}", err=True)
         tell(f"recording {command(program)}")
         recorded = record_program(program, checker, seed)
         place = keep or Path(tempfile.mkdtemp(prefix="shardkv-powercut-"))

@@ -68,7 +68,7 @@ class CommandCheck:
                 text=True,
                 errors="replace",
                 timeout=PATIENCE_S,
-                env=_environment(),
+                env=_environment(root),
             )
         except subprocess.TimeoutExpired:
             return [f"the check took longer than {PATIENCE_S:.0f} s"]
@@ -91,23 +91,40 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
         _copy(folder, root)
         before = Tree.read(root)
         trace = root.parent / "trace"
-        record(trace, program, cwd=root, env=_environment())
+        record(trace, program, cwd=root, env=_environment(root))
         recording = read_recording(trace, root, before=before)
         if not any(isinstance(step.action, Write | Resize | Names) for step in recording.steps[recording.before :]):
-            raise BadTrace("the program changed no file in this folder, so a power cut cannot harm it")
-        gaps = (*_outside(recording), *_unrecorded(recording, root))
+            unchanged = "the program changed no file in this folder, so a power cut cannot harm it"
+            raise BadTrace("; not tried: ".join([unchanged, *_outside(recording)]))
+        gaps = (*_outside(recording), *_unrecorded(recording, root), *_made_anew(folder, root))
         recorded = Recorded(program[0], seed, recording, PrintedSoFar, partial(CommandCheck, check), gaps)
         _check_without_cut(recorded, Path(working) / "whole" / root.name)
         return recorded
 
 
+def not_copied(folder: Path) -> list[str]:
+    """Return the hidden folders and virtual environments that a copy of `folder` lacks, as relative paths."""
+    paths = (Path(place, name) for place, left_out, _ in _walk(folder) for name in left_out - {"__pycache__"})
+    return sorted(str(path.relative_to(folder)) for path in paths)
+
+
+def named(paths: Sequence[str]) -> str:
+    """Quote the first few paths, and count the others."""
+    others = f" and {len(paths) - MOST_NAMED} more" if len(paths) > MOST_NAMED else ""
+    return ", ".join(map(repr, paths[:MOST_NAMED])) + others
+
+
+def _made_anew(folder: Path, root: Path) -> tuple[str, ...]:
+    """Return the gap for folders that the program had to create, because its copy `root` lacked them."""
+    paths = [path for path in not_copied(folder) if os.path.lexists(root / path)]
+    return (f"the old files in {named(paths)}, which the program uses, but which were not copied",) if paths else ()
+
+
 def _outside(recording: Recording) -> tuple[str, ...]:
     """The gap for real files that the program has written. Temporary files are gone by now, and pipes hold no data."""
-    files = [repr(path) for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
-    named = ", ".join(files[:MOST_NAMED]) + (f" and {len(files) - MOST_NAMED} more" if len(files) > MOST_NAMED else "")
-    return (
-        (f"the loss of {named}, which the program changed outside of its copy (use relative paths)",) if files else ()
-    )
+    paths = [path for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
+    gap = f"the loss of {named(paths)}, which the program changed outside of its copy (use relative paths)"
+    return (gap,) if paths else ()
 
 
 def _unrecorded(recording: Recording, root: Path) -> tuple[str, ...]:
@@ -145,9 +162,9 @@ def _found(command: Sequence[str]) -> list[str]:
     return [str(Path(place).absolute()), *command[1:]]
 
 
-def _environment() -> dict[str, str]:
-    """Python writes each line as soon as it is printed, and no files of its own."""
-    return {**os.environ, "PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"}
+def _environment(root: Path) -> dict[str, str]:
+    """Return the variables for a command in `root`. Python writes each line at once, and no files of its own."""
+    return {**os.environ, "PWD": str(root.absolute()), "PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"}
 
 
 def _copy(folder: Path, root: Path) -> None:
@@ -170,10 +187,16 @@ def _copy(folder: Path, root: Path) -> None:
     shutil.copytree(folder, root, symlinks=True, ignore=_left_out, copy_function=copy)
 
 
-def _files(folder: Path) -> Iterator[Path]:
+def _walk(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
+    """Yield each folder that is copied, with the folders in it that are not, and the names of its files."""
     for place, folders, names in os.walk(folder):
         left_out = _left_out(place, folders)
         folders[:] = [name for name in folders if name not in left_out]
+        yield place, left_out, names
+
+
+def _files(folder: Path) -> Iterator[Path]:
+    for place, _, names in _walk(folder):
         yield from (path for name in names if (path := Path(place, name)).is_file())
 
 

@@ -96,6 +96,25 @@ class TestWithStrace:
         output = run(folder, "--check", "true", "--", "sh", "-c", f'echo >log; cd "$0"; {change}', str(folder))[1]
         assert f"not tried: the loss of '{folder / 'a' if 'mkdir' in change else folder}', which" in output
 
+    def test_pwd_leads_the_program_and_the_check_to_their_copies(
+        self, folder: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("PWD", str(folder))
+        empties = [sys.executable, "-Sc", "import os; os.truncate(os.environ['PWD'] + '/document', 0)"]
+        code, output = run(folder, "--check", shlex.join(empties), "--", *empties)
+        assert code == 0 and (folder / "document").read_text() == "0" * 600, output
+
+    def test_a_program_that_changes_only_real_files_is_told_which(self, folder: Path) -> None:
+        code, output = run(folder, "--check", "true", "--", "sh", "-c", 'echo >"$0/document"', str(folder))
+        assert code == 3 and f"'{folder}/document', which the program changed outside" in output
+
+    @pytest.mark.parametrize(("place", "extent"), [("a", "(all)"), ("a/.state", "(incomplete)")])
+    def test_hidden_folders_are_named_and_are_a_gap_if_used(self, folder: Path, place: str, extent: str) -> None:
+        for name in (".git/.inner", "a/.state", "__pycache__"):
+            (folder / name).mkdir(parents=True)
+        code, output = run(folder, "--check", "true", "--", "sh", "-c", f"mkdir -p {place}; echo >{place}/f")
+        assert code == 0 and "not copied: '.git', 'a/.state'\n" in output and extent in output, output
+
     def test_what_cannot_be_tried_is_told_in_a_line(self, folder: Path) -> None:
         for check, program, code, text in (
             ("false", f"{PYTHON} save.py sync", 2, "without a power cut"),
