@@ -22,9 +22,12 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from shardkv.tools.powercut.recording import strace_command
+from shardkv.tools.recorded.exit_handlers import ExitHandlers
 from shardkv.tools.recorded.folder import is_in, restore_signals
 from shardkv.tools.recorded.functions import OUR_FILES, Failure, forget_event_loops, noted_errors, refusal
 from shardkv.tools.recorded.injector import Injector
+from shardkv.tools.recorded.side_effects import CROSSED, KILLED, OWN_FILE_SYSTEM
+from shardkv.tools.recorded.watcher import ANONYMOUS, EXITING, NOTE
 from shardkv.tools.simnet.one_call import raising_subtests
 
 MOST_CALLS = 100_000
@@ -50,7 +53,7 @@ class Forks:
         """Without strace."""
         with ExitStack() as stack:
             results, result = _pipe(stack)
-            pid = _fork(partial(self._inside, function, result))
+            pid = _fork(lambda: _answer(result, self._inside(function, result, None)))
             stack.callback(_end, pid)
             result.close()
             return self._wait(pid, results, lambda: 0, None)
@@ -62,14 +65,13 @@ class Forks:
 
         strace becomes the parent of the fork, because many systems let a process trace only its descendants (Yama).
         """
-        count = length = 0
+        count = length = data_bytes = 0
 
         def program() -> None:
             for end in (go, say, said):
                 end.close()
             if wait.read(1):
-                self._inside(function, result)
-                os.kill(os.getpid(), signal.SIGSTOP)  # an exit would cut off the calls of other threads
+                self._inside_traced(function, result, marks, injector)
 
         def tracer() -> None:
             say.write(b"%d\n" % (child := _fork(program)))
@@ -78,12 +80,14 @@ class Forks:
             os.execve(command[0], command, {**os.environ, "LC_ALL": "C"})
 
         def watch() -> int:
-            nonlocal count, length
+            nonlocal count, length, data_bytes
             said.read(1 << 16)  # a line for each new process; with a full pipe strace would wait
             while new := os.pread(written.fileno(), 1 << 14, length).partition(b"\0")[0]:
                 length += len(new)
-                count += new.count(b"\n") - new.count(b" resumed>") - new.count(b" write(%d, " % marks)
-                if count > MOST_CALLS or length > 4 * MOST_WRITTEN_BYTES:  # a byte is four characters
+                no_calls = b" resumed>", b" write(%d, " % marks, ANONYMOUS
+                count += new.count(b"\n") - sum(map(new.count, no_calls))
+                data_bytes += new.count(b"\\")  # strace writes each byte as an escape
+                if count > MOST_CALLS or data_bytes > MOST_WRITTEN_BYTES:
                     limit = f"{MOST_CALLS:,} file calls" if count > MOST_CALLS else f"{MOST_WRITTEN_BYTES >> 20} MiB"
                     raise refusal(f"the recording is over its limit of {limit}. Test with less data")
             return length
@@ -112,7 +116,23 @@ class Forks:
             watch()
             return outcome
 
-    def _inside(self, function: Callable[[], object], result: BinaryIO) -> None:
+    def _inside_traced(
+        self, function: Callable[[], object], result: BinaryIO, marks: int, injector: Injector | None
+    ) -> None:
+        def answer_and_stop() -> None:
+            _answer(result, outcome)
+            os.kill(os.getpid(), signal.SIGSTOP)  # an exit would cut off the calls of other threads
+
+        handlers = ExitHandlers()
+        outcome = self._inside(function, result, marks)
+        if injector and injector.is_exiting and not result.closed:  # it is closed in a fork of the program
+            _mark(marks, EXITING)
+            handlers.run(then=answer_and_stop)
+        else:
+            answer_and_stop()
+
+    def _inside(self, function: Callable[[], object], result: BinaryIO, marks: int | None) -> list[object]:
+        """Prepare the fork, and call `function`. Return its result and its failure."""
         os.register_at_fork(after_in_child=result.close)  # the program's own forks must not answer for it
         os.register_at_fork(after_in_child=faulthandler.disable)
 
@@ -126,24 +146,27 @@ class Forks:
             faulthandler.enable(result)
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             sys.dont_write_bytecode = True
-            sys.addaudithook(self._as_a_file_system)
+            sys.addaudithook(partial(self._audit, result, marks))
             forget_event_loops()
             os.chdir(self.folder)
             with raising_subtests(noted_errors):
-                outcome = [function(), Failure.of(noted_errors[0]) if noted_errors else None]
+                return [function(), Failure.of(noted_errors[0]) if noted_errors else None]
         except BaseException as error:  # noqa: BLE001  # tidy: the test raises it
             if result.closed and isinstance(error, SystemExit):
                 os._exit(error.code if isinstance(error.code, int) else error.code is not None)
-            outcome = [None, Failure.of(error)]
-        _flush()
-        result.write(b"\0%s\0" % json.dumps(outcome).encode())
+            return [None, Failure.of(error)]
 
-    def _as_a_file_system(self, event: str, args: tuple[Any, ...]) -> None:
-        """So `shutil.move` from /tmp copies, as it does on many machines."""
-        if event == "os.rename" and args[2:] == (-1, -1):
+    def _audit(self, result: BinaryIO, marks: int | None, event: str, args: tuple[Any, ...]) -> None:
+        """Note kills. Refuse renames from outside, so that `shutil.move` from /tmp copies, as it does on many machines."""
+        if result.closed:  # a fork of the program may have reused the descriptor
+            marks = None
+        if event == "os.kill" and args[1] == signal.SIGKILL:
+            _mark(marks, NOTE + KILLED)
+        elif event == "os.rename" and args[2:] == (-1, -1):
             old, new = (os.path.realpath(Path(os.fsdecode(path)).parent) for path in args[:2])
             if is_in(self.folder, old) != is_in(self.folder, new):
-                raise OSError(errno.EXDEV, "check_crashes treats the folder as a file system of its own", args[0])
+                _mark(marks, NOTE + CROSSED)
+                raise OSError(errno.EXDEV, OWN_FILE_SYSTEM, args[0])
 
     def _wait(self, pid: int, results: BinaryIO, watch: Callable[[], int], injector: Injector | None) -> Any:
         __tracebackhide__ = True
@@ -170,6 +193,16 @@ class Forks:
         others = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
         hint = f". A fork lacks the test's threads {others}: start those that it needs inside it" if others else ""
         return Failure(f"it has not ended within timeout_s={self.timeout_s:g}{hint}", HANGS, stack.partition("\n\n")[2])
+
+
+def _mark(marks: int | None, text: str) -> None:
+    if marks is not None:
+        os.write(marks, text.encode())
+
+
+def _answer(result: BinaryIO, outcome: list[object]) -> None:
+    _flush()
+    result.write(b"\0%s\0" % json.dumps(outcome).encode())
 
 
 def _pipe(stack: ExitStack) -> tuple[BinaryIO, BinaryIO]:

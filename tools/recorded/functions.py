@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import sniffio
 import trio
 
+from shardkv.tools.recorded.side_effects import side_effect_behind
 from shardkv.tools.simnet.base.current import NotSimulated
 from shardkv.tools.simnet.one_call import exited, is_failure
 from shardkv.tools.simnet.sweeps.sweep import Ending
@@ -112,6 +113,8 @@ class Failure(NamedTuple):
     classes: Sequence[str] = ()
     ends_test: bool = False
     """It is no verdict on a disk state: a skip, a refusal, or Hypothesis' `assume`."""
+    side_effect: str = ""
+    """How `check_crashes` itself may have caused it."""
 
     @classmethod
     def of(cls, error: BaseException) -> Failure:
@@ -121,7 +124,7 @@ class Failure(NamedTuple):
         classes = [_label(kind) for kind in type(error).__mro__]
         ends_test = isinstance(error, NotSimulated | Misuse) or not is_failure(error)
         stack = "".join(told.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
-        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test)
+        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, side_effect_behind(error))
 
     def error(self) -> BaseException:
         """In the test: an exception of the same class, or of the nearest base class that a message is enough for."""

@@ -1,11 +1,12 @@
 """This module injects one fault, SIGINT or a full disk, into one run of the program under test. The program runs in a
-forked process, and the fault happens at a chosen system call on a file in the tested folder."""
+forked process, and the fault happens at a chosen system call or buffered write on a file in the tested folder."""
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
 import errno
+import json
 import mmap
 import os
 import select
@@ -19,6 +20,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from shardkv.tools.recorded.buffered import ANNOUNCEMENT, BufferedWrites, WritePoint
 from shardkv.tools.recorded.folder import is_in
 from shardkv.tools.recorded.functions import Misuse, noted_errors
 from shardkv.tools.recorded.seccomp import Request, install_filter, receive
@@ -66,6 +68,8 @@ class FileCall(NamedTuple):
     size_bytes: int
     thread: int
     position: int
+    point: WritePoint | None = None
+    """Set for a buffered write, which is no system call."""
 
     def __str__(self) -> str:
         path = self.path if self.path.isprintable() else repr(self.path)
@@ -84,9 +88,13 @@ class Fault(NamedTuple):
     fails: str = ""
     """This says which calls fail with ENOSPC: one ("once"), all later ones too ("from then on"), or none (""). After a
     short write, "once" means the next write to the same file."""
+    point: WritePoint | None = None
+    """The buffered write at which an interrupt strikes. `number` is then unused."""
 
     def describe(self, call: FileCall) -> str:
         """Return a line for the report that says what this fault did to `call`."""
+        if self.point:
+            return f"interrupt: SIGINT arrives {self.point.moment} {call}"
         if self.kind == "interrupt":
             return f"interrupt: SIGINT arrives during {call}"
         if not self.is_short:
@@ -105,12 +113,18 @@ class Injector:
     """An injector intercepts the file calls of one run of the program under test, and injects `fault` at one of them.
 
     The same object is used on both sides of a fork. The forked process calls `connect` and `run`, and the test's process
-    calls `serve` for each intercepted call. Without a fault, the injector only lists the calls in `folder`.
+    calls `serve` for each intercepted call. Without a fault, the injector only lists the calls in `folder`, and with
+    `lists_writes` the points at buffered writes too.
     """
 
-    def __init__(self, folder: Path, fault: Fault | None = None) -> None:
+    def __init__(self, folder: Path, fault: Fault | None = None, *, lists_writes: bool = False) -> None:
         self.fault, self._folder = fault, str(folder)
         self.calls: list[FileCall] = []
+        self.write_points: list[WritePoint] = []
+        self.is_exiting = False
+        """In the fork: whether the fault ends the program, so that its `atexit` handlers are due."""
+        self._lists_writes = lists_writes
+        self._writes: BufferedWrites | None = None
         self.struck: FileCall | None = None
         self.gaps: set[str] = set()
         self._count, self._listener, self._fails_next = 0, -1, ""
@@ -124,11 +138,11 @@ class Injector:
 
     # --- in the fork -----------------------------------------------------------------------------------------------------
 
-    def connect(self) -> None:
+    def connect(self, marks: int) -> None:
         """In the forked process, which runs the program under test, make every later system call on files wait until the
         test's process lets it proceed or injects a fault, and let SIGINT act as in a normal program. This is called before
         the user's `setup` function, so that the calls of threads and child processes which `setup` starts are intercepted
-        too."""
+        too. Buffered writes are announced on the descriptor `marks`."""
         socket.send_fds(self._theirs, [b"!"], [listener := install_filter()])
         os.close(listener)
         handler = signal.getsignal(signal.SIGINT)
@@ -136,6 +150,13 @@ class Injector:
         if handler in (signal.SIG_IGN, None) or package in (*TOOLS, "asyncio"):  # the test's, and not the program's
             signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+        point = self.fault.point if self.fault else None
+        if point or self._lists_writes:  # in other runs, a signal could find the hooks in place
+            self._writes = BufferedWrites(self._folder, marks, point)
+
+    def bounds(self) -> list[str]:
+        """In the forked process, after `run`, say which buffered writes got no point."""
+        return self._writes.remarks() if self._writes else []
 
     def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
         """In the forked process, call `function`, the code under test, and allow this injector's fault (SIGINT or a full
@@ -148,6 +169,8 @@ class Injector:
         try:
             try:
                 self._flags[_ARMED] = True
+                if self._writes:
+                    self._writes.is_armed = True
                 function()
             finally:
                 if os.getpid() == pid:  # a fork of the program may also leave through here
@@ -159,7 +182,7 @@ class Injector:
             raised = Ending.of(error).error
         if self.fault and self._flags[_STRUCK]:
             if raised or self.fault.kind == "interrupt":
-                gaps = _end_as_python_does(runner)
+                gaps, self.is_exiting = _end_as_python_does(runner), True
             noted_errors.clear()
         return raised, gaps
 
@@ -195,6 +218,8 @@ class Injector:
             is_inside = is_in(self._folder, path) and not (path == self._folder and verb == "mkdir")
         else:
             verb, path = _ON_DESCRIPTORS.get(name, "write"), os.readlink(f"/proc/{request.thread}/fd/{arguments[0]}")
+            if name == "write" and path == os.devnull:
+                return _announced_write(request, position)
             if (is_inside := is_in(self._folder, path)) and verb == "write":
                 size_bytes = sum(size for _, size in _buffers(request))
             needs_space = verb in ("fsync", "allocate") or size_bytes > 0
@@ -207,8 +232,14 @@ class Injector:
         the blocked call, `call` describes it, and `pid` is the program's process group, which an interrupt is sent to.
         Return the result that the program shall see (a byte count or a negative errno), or None to let the kernel carry out
         the call."""
+        if call.point:
+            self.write_points.append(call.point)
+            if self.fault and not self.struck:  # a run with a fault announces only the chosen point
+                self.struck, self._flags[_STRUCK] = call, True
+                _interrupt(request, pid)
+            return None
         self.calls.append(call)
-        if not (fault := self.fault) or not calls_for(fault.kind, [call]):
+        if not (fault := self.fault) or fault.point or not calls_for(fault.kind, [call]):
             return None
         if self.struck:
             if call.verb == "write" and call.path == self._fails_next:
@@ -231,6 +262,16 @@ class Injector:
         if fault.kind == "interrupt":
             _interrupt(request, pid)
         return result
+
+
+def _announced_write(request: Request, position: int) -> FileCall | None:
+    """Return the buffered write that an intercepted write to /dev/null announces, if it does."""
+    _, address, size_bytes, *_ = request.arguments
+    if request.memory(address, min(size_bytes, len(ANNOUNCEMENT))) != ANNOUNCEMENT:
+        return None
+    path, fields = json.loads(request.memory(address, size_bytes).removeprefix(ANNOUNCEMENT))
+    point = WritePoint(*fields)
+    return FileCall(f"buffered write {point.turn} to", path, False, 0, request.thread, position, point)
 
 
 def _path(request: Request) -> str:

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Any
 
 from shardkv.tools.recorded.functions import OUR_FILES
+from shardkv.tools.recorded.watcher import ANONYMOUS
 from shardkv.tools.simnet.base.own_code import Line, is_installed, is_tool
 
 
@@ -24,11 +25,15 @@ def is_own(space: dict[str, Any], file: str) -> bool:
     return not (is_tool(space.get("__name__") or "", file) or is_installed(file))
 
 
-def _describe(frame: FrameType | None, number: int) -> str:
+def _calls_the_program(file: str) -> bool:
+    return file.startswith(OUR_FILES) and file != f"{OUR_FILES}buffered.py"  # whose hooks the program calls
+
+
+def source_line(frame: FrameType | None, number: int) -> str:
     """Return the source line to show for a file call that was made at line `number` of `frame`: the innermost line that
     belongs neither to Python nor to a test tool. If that is in an installed package, the user's calling line is added."""
     lines: list[Line] = []
-    while frame is not None and not frame.f_code.co_filename.startswith(OUR_FILES):
+    while frame is not None and not _calls_the_program(frame.f_code.co_filename):
         file = frame.f_code.co_filename
         if is_own(frame.f_globals, file):
             lines.append(Line(frame.f_code, number))
@@ -46,7 +51,8 @@ def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
     A mark is a position in the trace and a line: the thread's calls from that position on were made by that line."""
     with trace.open("rb") as file:
         view = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    is_a_call = re.compile(rb"(?m)^\d+ +(?!write\(%d,)\w+\(" % marks)  # or two threads would mark each other's marks
+    # A mark is no call, or two threads would mark each other's marks.
+    is_a_call = re.compile(rb"(?m)^\d+ +(?!write\(%d,|mmap\(.*%s)\w+\(" % (marks, ANONYMOUS))
     by_profile = sys.gettrace() is not None  # coverage or a debugger has the more exact hook
     install, frontier = sys.setprofile if by_profile else sys.settrace, 0
 
@@ -63,7 +69,10 @@ def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
             nonlocal position, marked, latest, number
             if view[position]:
                 begin, position = position, end_of_trace()
-                if is_a_call.search(view, begin, position) and (line := _describe(latest, number)) not in ("", marked):
+                if is_a_call.search(view, begin, position) and (line := source_line(latest, number)) not in (
+                    "",
+                    marked,
+                ):
                     mark(f"{begin} {line}")
                     marked = line
             latest = frame.f_back if event == "return" else frame  # the caller's line goes on

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from shardkv.tools.recorded.folder import write_tree
-from shardkv.tools.recorded.sweeps import FaultSweep, KillSweep, PowerCutSweep, Sweep
+from shardkv.tools.recorded.sweeps import FaultSweep, InterruptSweep, KillSweep, PowerCutSweep, Sweep
 from shardkv.tools.recorded.trial import Trial
 from shardkv.tools.simnet.base.current import playing
 from shardkv.tools.simnet.one_call import SHOWN, keep_only
@@ -15,7 +15,7 @@ from shardkv.tools.simnet.one_call import SHOWN, keep_only
 KINDS: dict[str, tuple[type[Sweep], str]] = {
     "crash": (PowerCutSweep, "a power cut"),
     "kill": (KillSweep, "a kill"),
-    "interrupt": (FaultSweep, "an interrupt (Ctrl-C)"),
+    "interrupt": (InterruptSweep, "an interrupt (Ctrl-C)"),
     "disk-full": (FaultSweep, "a full disk"),
 }
 """This gives, for each kind of fault, the class that searches for failures with it, and the words by which a report names
@@ -30,7 +30,7 @@ def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
     summary of what was tried if the check always passes. Otherwise raise `AssertionError` with a report of the failures.
     """
     __tracebackhide__ = True
-    action = trial.record_action(lists_calls=any(KINDS[kind][0] is FaultSweep for kind in kinds))
+    action = trial.record_action(kinds)
     sweeps = {kind: KINDS[kind][0](trial, kind) for kind in kinds}
     for sweep in sweeps.values():
         sweep.run(action)

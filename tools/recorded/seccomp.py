@@ -8,6 +8,7 @@ short. A seccomp filter needs no privileges, and all threads and children inheri
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import os
 import struct
@@ -105,6 +106,11 @@ def install_filter() -> int:
         # Without the second flag, SIGINT would make a write to a file fail with EINTR, which never happens for real.
         return _syscall(_SECCOMP, _SET_MODE_FILTER, _NEW_LISTENER | _WAIT_KILLABLE_RECV, ctypes.addressof(program))
     except OSError as error:
+        if error.errno == errno.EBUSY:
+            raise refusal(
+                f"{needs} a seccomp listener, but Linux allows only one, and this process has inherited one (from a "
+                'sandbox, a container runtime or WSL2). Run the test elsewhere, or use only "kill" and "crash"'
+            ) from None
         raise refusal(f"{needs} seccomp's user notification of Linux 5.19 or later: {error.strerror}") from None
 
 

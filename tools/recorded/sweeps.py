@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
@@ -20,6 +20,7 @@ from shardkv.tools.recorded.forks import HANGS
 from shardkv.tools.recorded.functions import Failure, refusal
 from shardkv.tools.recorded.injector import Fault, FileCall, Injector, calls_for
 from shardkv.tools.recorded.replay import KillReplay, Owed, Replay, points
+from shardkv.tools.recorded.side_effects import KILLED
 from shardkv.tools.recorded.trial import Run, State, Trial
 from shardkv.tools.simnet.sweeps.sweep import AFTER_A_FAILURE
 
@@ -29,6 +30,7 @@ SWALLOWED = (
     "or use `acknowledge`."
 )
 DIFFERS = "some calls, because the file calls differ from run to run"
+ESCAPES_AT_EXIT = "an atexit handler changed something outside of the folder, which is not undone"
 
 
 class FailedState(NamedTuple):
@@ -60,7 +62,9 @@ class Sweep(ABC):
         self.failures = Counter[str]()
         self._smallest: dict[str, FailedState] = {}
         self._count, self._gaps, self._is_sample, self._has_threads = 0, set[str](), False, False
-        self._seen, self._recoveries = set[bytes](), ""
+        self._seen, self._remarks = set[bytes](), set[str]()
+        self._recoveries = 0
+        """How many recoveries got a second fault."""
         self._passed: list[Callable[[], tuple[State, list[str]]]] = []
         """These are the states that have passed the check, from which a recovery can be run with a second fault. Each
         function builds one state, and returns it with the file calls that led to it."""
@@ -90,18 +94,21 @@ class Sweep(ABC):
             return
         first, *others = range(len(self._passed))
         chosen = [first, *sorted(random.Random(0).sample(others, min(len(others), trial.runs // RUNS_PER_RECOVERY)))]
-        until, done = self._count + trial.runs, 0
-        for at in chosen:
-            if not self.failures:
-                state, calls = self._passed[at]()
-                recovery = trial.record_recovery(state, lists_calls=isinstance(self, FaultSweep))
-                self._has_threads |= recovery.has_threads
-                self._sweep(recovery, (until - self._count) // (len(chosen) - done), [*calls, "then, in the recovery:"])
-                done += 1
-        self._is_sample |= done < len(self._passed)
-        self._recoveries = (
-            f", with {'crashes' if self.unit == Sweep.unit else 'faults'} in {done} of {len(self._passed)} recoveries"
-        )
+        self._sweep_recoveries(chosen, trial.runs)
+
+    def _sweep_recoveries(self, chosen: Sequence[int], runs: int) -> None:
+        """Share `runs` faults among the recoveries from the `chosen` states of `_passed`."""
+        __tracebackhide__ = True
+        until = self._count + runs
+        for done, at in enumerate(chosen):
+            if self.failures:
+                break
+            state, calls = self._passed[at]()
+            recovery = self.trial.record_recovery(state, [self.kind])
+            self._has_threads |= recovery.has_threads
+            self._sweep(recovery, (until - self._count) // (len(chosen) - done), [*calls, "then, in the recovery:"])
+            self._recoveries += 1
+        self._is_sample |= self._recoveries < len(self._passed)
 
     def _note(self, failed: FailedState) -> None:
         self.failures[cause := failed.failure.cause] += 1
@@ -125,12 +132,17 @@ class Sweep(ABC):
         tried = f"{extent}{self._count} {self.unit}{'' if self._count == 1 else 's'}"
         if self._has_threads:
             tried += " of one order of the threads and processes"
-        parts = [tried + self._recoveries]
+        if self._recoveries:
+            faults = "crashes" if self.unit == Sweep.unit else "faults"
+            tried += f", with {faults} in {self._recoveries} of {len(self._passed)} recoveries"
+        parts = [tried]
         if self.failures:
             parts.append(f"the check fails in {self.failures.total()}")
         elif self._is_sample:
             parts.append(f"for more, set `runs=` above {self.trial.runs}")
-        return "; ".join([*parts, *remarks, *(f"not tried: {gap}" for gap in sorted(self._gaps))])
+        return "; ".join(
+            [*parts, *sorted(self._remarks), *remarks, *(f"not tried: {gap}" for gap in sorted(self._gaps))]
+        )
 
 
 class PowerCutSweep(Sweep):
@@ -178,7 +190,7 @@ class PowerCutSweep(Sweep):
                         if not self.failures:  # a smaller state may fail, too
                             runs, left = min(runs, 2 * AFTER_A_FAILURE), AFTER_A_FAILURE
                         lost, calls = replay.explain(loss)
-                        self._note(FailedState((lost, cut), failure, [*earlier, *calls], tree))
+                        self._note(FailedState((lost, cut), failure, [*earlier, *calls, *_notes(run)], tree))
                     elif self.trial.recover and not earlier:
                         self._passed.append(partial(self._again, run, cut, loss))
             most *= 4
@@ -201,27 +213,33 @@ class FaultSweep(Sweep):
     def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
         __tracebackhide__ = True
         assert run.injector is not None
-        calls = calls_for(self.kind, run.injector.calls)
-        faults = self._faults(run, calls)
+        faults = self._faults(run, calls_for(self.kind, run.injector.calls))
+        self._try_each(run, faults, runs, earlier)
+        if not self._count:
+            what = "write, create, mkdir or fsync" if self.kind == "disk-full" else "file call"
+            why = "the file calls differ from run to run" if faults else f"the action makes no {what} in the folder"
+            raise refusal(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
+
+    def _try_each(self, run: Run, faults: list[Fault], runs: int, earlier: list[str]) -> None:
+        """Repeat `run` with each of the first `runs` faults, and note the outcomes."""
+        __tracebackhide__ = True
         for fault in faults:
             if not runs or HANGS in self.failures:
                 self._is_sample = True
                 break
             runs -= 1
-            struck, state, failure = self._try(run, fault, names_lines=self.kind != "interrupt")
+            struck, state, failure = self._try(run, fault, names_lines=False)
             assert struck.injector is not None
             self._gaps |= struck.gaps
             self._has_threads |= struck.has_threads
-            verbs = [call.verb for call in calls_for(self.kind, struck.injector.calls)[: fault.number + 1]]
-            is_same = verbs == [call.verb for call in calls[: fault.number + 1]]
+            if struck.watcher.escapes_at_exit():
+                self._remarks.add(ESCAPES_AT_EXIT)
             if not struck.injector.struck:
                 if not struck.injector.gaps:
                     self._gaps.add(DIFFERS)
                 continue
-            if not is_same:
-                self._gaps.add(DIFFERS)
             self._count += 1
-            line = _line(run, calls[fault.number]) if is_same else ""
+            line = self._planned_line(run, struck, fault)
             if failure:
                 if not self.failures:
                     runs = min(runs, AFTER_A_FAILURE)
@@ -230,10 +248,18 @@ class FaultSweep(Sweep):
             elif self.trial.recover and not earlier and (key := _key(state.tree, state.owed)) not in self._seen:
                 self._seen.add(key)
                 self._passed.append(partial(_same, state, _explain(struck, line)))
-        if not self._count:
-            what = "write, create, mkdir or fsync" if self.kind == "disk-full" else "file call"
-            why = "the file calls differ from run to run" if faults else f"the action makes no {what} in the folder"
-            raise refusal(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
+
+    def _planned_line(self, run: Run, struck: Run, fault: Fault) -> str:
+        """Return the source line of `fault` in `run`. If `struck` took another course, note that gap and return ""."""
+        if fault.point:
+            return fault.point.line
+        assert run.injector and struck.injector
+        planned = calls_for(self.kind, run.injector.calls)[: fault.number + 1]
+        made = calls_for(self.kind, struck.injector.calls)[: fault.number + 1]
+        if [call.verb for call in planned] != [call.verb for call in made]:
+            self._gaps.add(DIFFERS)
+            return ""
+        return _line(run, planned[-1])
 
     def _faults(self, run: Run, calls: list[FileCall]) -> list[Fault]:
         """Return every fault that can be injected into `calls`, the system calls on files that the program under test made
@@ -262,8 +288,8 @@ class FaultSweep(Sweep):
         """Return the failure `failed` with the program's source lines added to its report, where they are missing and worth
         another run.
 
-        The hook that finds source lines is off during a search of interrupts, because it would raise KeyboardInterrupt at
-        places where Python itself never does. So for the first interrupt that fails with a new cause, this repeats the
+        The hook that finds source lines is off during a search, because it is slow, and would raise KeyboardInterrupt at
+        places where Python itself never does. So for the first fault that fails with a new cause, this repeats the
         recorded execution `run` with the same `fault` and the hook on. Any other failure is returned unchanged, as is one
         that does not recur.
 
@@ -271,7 +297,7 @@ class FaultSweep(Sweep):
         the repetition finds none.
         """
         __tracebackhide__ = True
-        if self.kind != "interrupt" or failed.failure.cause in (HANGS, *self.failures):
+        if failed.failure.cause in (HANGS, *self.failures):
             return failed
         struck, state, failure = self._try(run, fault, names_lines=True)
         if not failure or failure.cause != failed.failure.cause:
@@ -279,12 +305,57 @@ class FaultSweep(Sweep):
         return FailedState(failed.size, failure, [*earlier, *_explain(struck, line)], state.tree)
 
 
+class InterruptSweep(FaultSweep):
+    """Interrupts at system calls, and then at buffered writes. These get only the runs that the system calls leave."""
+
+    def __init__(self, trial: Trial, kind: str) -> None:
+        super().__init__(trial, kind)
+        self._runs_of_action = 0
+        self._writing_recoveries: list[tuple[Run, list[str]]] = []
+
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        __tracebackhide__ = True
+        super()._sweep(run, runs, earlier)
+        if not earlier:
+            self._runs_of_action = self._count
+        elif run.injector and run.injector.write_points:
+            self._writing_recoveries.append((run, earlier))
+
+    def run(self, action: Run) -> None:
+        """See `Sweep`."""
+        __tracebackhide__ = True
+        super().run(action)
+        runs, known_states = self.trial.runs, len(self._passed)
+        left_for_recoveries = runs - (self._count - self._runs_of_action)
+        self._sweep_writes(action, runs - self._runs_of_action, [])
+        until = self._count + left_for_recoveries
+        if self.trial.recover and not self.failures:
+            new_states = range(known_states, len(self._passed))
+            self._sweep_recoveries(new_states[: left_for_recoveries // RUNS_PER_RECOVERY], left_for_recoveries)
+        for recovery, earlier in self._writing_recoveries:
+            self._sweep_writes(recovery, 0 if self.failures else until - self._count, earlier)
+
+    def _sweep_writes(self, run: Run, runs: int, earlier: list[str]) -> None:
+        __tracebackhide__ = True
+        assert run.injector is not None
+        self._remarks.update(run.bounds)
+        in_turns = sorted(run.injector.write_points, key=lambda point: point.turn)
+        faults = [Fault(self.kind, 0, point=point) for point in in_turns]
+        self._try_each(run, faults, min(runs, AFTER_A_FAILURE) if self.failures else runs, earlier)
+
+
+def _notes(run: Run) -> list[str]:
+    """Return the report's lines on what `check_crashes` itself may have caused in `run`."""
+    is_interrupted = run.injector and run.injector.fault and run.injector.fault.kind == "interrupt"
+    return [f"{note}." for note in run.watcher.notes if note != KILLED or is_interrupted]
+
+
 def _same(state: State, calls: list[str]) -> tuple[State, list[str]]:
     return state, calls
 
 
 def _line(run: Run, call: FileCall) -> str:
-    return run.watcher.line_at(call.thread, call.position - 1)
+    return call.point.line if call.point else run.watcher.line_at(call.thread, call.position - 1)
 
 
 def _explain(run: Run, line: str) -> list[str]:
@@ -301,8 +372,10 @@ def _explain(run: Run, line: str) -> list[str]:
     replay.remark(f"-- {run.injector.fault.describe(call)}, at {_line(run, call) or line or 'an unknown line'} --")
     lines = replay.to(len(steps)).calls()
     if run.ending:
-        return [*lines, f"      {run.ending}"]
-    return [*lines, SWALLOWED] if run.end.owed.returned > run.start.owed.returned else lines
+        lines.append(f"      {run.ending}")
+    elif run.end.owed.returned > run.start.owed.returned:
+        lines.append(SWALLOWED)
+    return [*lines, *_notes(run)]
 
 
 def _key(tree: Tree, owed: Owed) -> bytes:

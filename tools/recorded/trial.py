@@ -9,7 +9,7 @@ import random
 import stat
 import tempfile
 from ast import literal_eval
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,6 +25,7 @@ from shardkv.tools.recorded.injector import Injector
 from shardkv.tools.recorded.lines import mark_lines
 from shardkv.tools.recorded.memory import Memory
 from shardkv.tools.recorded.replay import Owed, Replay
+from shardkv.tools.recorded.side_effects import CROSSED
 from shardkv.tools.recorded.watcher import ACKNOWLEDGED, LINE, READY, RETURNED, CheckWatcher, Watcher, first_mark
 from shardkv.tools.simnet.one_call import NOT_STRICT, Exited, takes_returned
 
@@ -59,6 +60,8 @@ class Run:
     times: dict[str, tuple[int, int]] = field(default_factory=dict)
     """These are the access and change times of the files after the user's `setup`, by path."""
     gaps: set[str] = field(default_factory=set)
+    bounds: list[str] = field(default_factory=list)
+    """Remarks on the buffered writes that got no point."""
     ending: str = ""
     """This says how the run has ended after an injected fault. It is empty if the function returned normally."""
     hang: Failure | None = None
@@ -110,8 +113,8 @@ class Trial:
     # --- in the forks ----------------------------------------------------------------------------------------------------
 
     def _program(self, who: str, injector: Injector | None, names_lines: bool, probe: _Probe) -> list[object]:
-        """Returns which of the check's variables it has changed, what it raised after a fault, what was not tried, and the
-        times of the files after `setup`."""
+        """Returns which of the check's variables it has changed, what it raised after a fault, what was not tried, the
+        times of the files after `setup`, and the bounds on buffered writes that it has reached."""
         self._memory.clear_caches()
         function, changed, times = partial(call, self.runner, self.recover or self.action), [], {}
         if who == ACTION:
@@ -135,7 +138,7 @@ class Trial:
                 probe.mark(RETURNED)
             changed += self._memory.changed(self._memory.first)
             gaps += ["what threads do after the action returns (join them in it)"] if has_busy_threads() else []
-        return [changed, raised, gaps, times]
+        return [changed, raised, gaps, times, injector.bounds() if injector else []]
 
     def _check(self, owed: Owed, values: list[object]) -> list[int | str]:
         """Returns the positions of the variables that it has changed, and a remark if it has ended with `sys.exit(0)`."""
@@ -152,13 +155,13 @@ class Trial:
 
     # --- in the test -----------------------------------------------------------------------------------------------------
 
-    def record_action(self, *, lists_calls: bool) -> Run:
-        """Run the user's action once without a fault, record its file calls, and run the user's check on the result. With
-        `lists_calls`, an injector also lists the calls at which a fault could be injected."""
+    def record_action(self, kinds: Sequence[str]) -> Run:
+        """Run the user's action once without a fault, record its file calls, and run the user's check on the result. Also
+        list the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
         if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
             raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE}")
-        run = self._record(ACTION, State(self.before, Owed(), []), lists_calls)
+        run = self._record(ACTION, State(self.before, Owed(), []), kinds)
         if not run.end.has_changed:
             raise refusal(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         if run.times:
@@ -179,15 +182,18 @@ class Trial:
         self._written = {name for name, entry in tree.items() if entry.inode in run.end.written}
         return run
 
-    def record_recovery(self, state: State, *, lists_calls: bool) -> Run:
-        """Run the user's recovery function on the files of `state` without a fault, and record its file calls. With
-        `lists_calls`, an injector also lists the calls at which a fault could be injected."""
+    def record_recovery(self, state: State, kinds: Sequence[str]) -> Run:
+        """Run the user's recovery function on the files of `state` without a fault, and record its file calls. Also list
+        the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
-        return self._record(RECOVERY, state, lists_calls)
+        return self._record(RECOVERY, state, kinds)
 
-    def _record(self, who: str, start: State, lists_calls: bool) -> Run:
+    def _record(self, who: str, start: State, kinds: Sequence[str]) -> Run:
         __tracebackhide__ = True
-        run = self._run(who, start, Injector(self.forks.folder) if lists_calls else None, names_lines=True)
+        injector = None
+        if "interrupt" in kinds or "disk-full" in kinds:
+            injector = Injector(self.forks.folder, lists_writes="interrupt" in kinds)
+        run = self._run(who, start, injector, names_lines=True)
         trees = read_tree(self.forks.folder), run.end.tree()
         real, told = ({(name, one[name].content) for name in one} for one in trees)
         for name in sorted(name for name, _ in real ^ told if not name.endswith(SHARED_FILES)):
@@ -219,18 +225,12 @@ class Trial:
         )
         is_struck = bool(injector and injector.struck)
         if isinstance(result, Failure) and not (is_struck and result.cause in (DIES, HANGS)):
-            if result.cause == DIES:
-                advice = "It must return, raise or call sys.exit: after os._exit nobody can tell whether it succeeded"
-                result = result._replace(title=f"check_crashes: {who} did not return: {result.title}. {advice}")
-            error = result.error()
-            again = " This kind runs it many times, so it must be repeatable." if injector and injector.fault else ""
-            error.add_note(f"check_crashes: {who} fails, although it was not crashed.{again}")
-            raise error
+            raise _error_without_a_fault(who, result, injector)
         marks = [one.action.text for one in watcher.steps if one.moment is BEGIN and isinstance(one.action, Mark)]
         values = [*start.values, *(literal_eval(text[1:]) for text in marks if text[0] == ACKNOWLEDGED)]
         run = Run(who, start, Replay(watcher, start.owed, set()).to(len(watcher.steps)), values, injector)
         if not isinstance(result, Failure):
-            run.changed, raised, gaps, run.times = result
+            run.changed, raised, gaps, run.times, run.bounds = result
             run.ending, run.gaps = raised and f"raise {raised}", {*gaps, *(injector.gaps if injector else ())}
         elif result.cause == HANGS:
             run.hang = result._replace(title=f"{'the action' if who == ACTION else who} hangs: {result.title}")
@@ -252,7 +252,7 @@ class Trial:
             if scratch:
                 os.environ["TMPDIR"] = tempfile.tempdir = scratch
             if injector:
-                injector.connect()
+                injector.connect(probe.marks.fileno())
             probe.mark(first_mark())
             return function(probe)
 
@@ -330,6 +330,24 @@ class Trial:
         if self.strict and is_certain:
             raise refusal(f"{text}. {NOT_STRICT}")
         self.warnings[text] = None
+
+
+def _error_without_a_fault(who: str, failure: Failure, injector: Injector | None) -> BaseException:
+    """Return the exception for a run that has failed before any fault struck."""
+    error: BaseException
+    if failure.side_effect == CROSSED and not failure.ends_test:
+        error = refusal(f"{who} cannot be judged. {CROSSED}")
+        error.__cause__ = failure.error()
+        return error
+    if failure.cause == DIES:
+        advice = "It must return, raise or call sys.exit: after os._exit nobody can tell whether it succeeded"
+        failure = failure._replace(title=f"check_crashes: {who} did not return: {failure.title}. {advice}")
+    error = failure.error()
+    again = " This kind runs it many times, so it must be repeatable." if injector and injector.fault else ""
+    error.add_note(f"check_crashes: {who} fails, although it was not crashed.{again}")
+    if injector and failure.side_effect:
+        error.add_note(f"{failure.side_effect}.")
+    return error
 
 
 def _acknowledge(mark: Marker, value: object) -> None:

@@ -17,8 +17,10 @@ from shardkv.tools.powercut.program import FILES_BYTES_MAX
 from shardkv.tools.powercut.recording import SHARED_FILES, BadTrace, Call, _Open, _Process, _Watcher, calls
 from shardkv.tools.recorded.folder import Tree, descriptors
 
-INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED = "ILRAE"
-"""The first character of a mark. After `READY`, the program is crashed."""
+INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED, BUFFERED, NOTE, EXITING = "ILRAEBNX"
+"""The first character of a mark. After `READY`, the program is crashed. After `EXITING`, its `atexit` handlers run."""
+ANONYMOUS = b"MAP_ANONYMOUS"
+"""The flag of an `mmap` that has no file. Python makes such calls whenever its stack grows."""
 
 
 def first_mark() -> str:
@@ -37,7 +39,9 @@ def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
             line = file.readline(1 << 16)
             while line[-1] not in b"\0\n" and (more := file.readline(len(line))):
                 line += more
-            if b"???" not in line and b"<detached" not in line and line[-1]:  # the kill at the end leaves such calls
+            is_cut_off = b"???" in line or b"<detached" in line or not line[-1]  # by the kill at the end
+            is_only_memory = ANONYMOUS in line and b"<unfinished" not in line  # a second half needs its first
+            if not is_cut_off and not is_only_memory:
                 positions[len(positions)] = position
                 yield line.decode("ascii")
             position += len(line)
@@ -73,7 +77,10 @@ class Watcher(_Watcher):
         """This maps the number of each system call to the offset at which it begins in the trace file."""
         self.threads: set[int] = set()
         """Those that have made steps since `READY`."""
+        self.notes: dict[str, None] = {}
+        """What the report of a failure should explain, since `READY`."""
         self._escapes: list[str] = []
+        self._before_exit: tuple[set[str], list[str]] | None = None  # `outside` and `_escapes` at `EXITING`
         self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
         self._mapped: set[int | None] = set()
         logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
@@ -150,8 +157,15 @@ class Watcher(_Watcher):
 
     def escapes(self) -> list[str]:
         """What the program has changed outside of the folder. Temporary files that are gone again do not count."""
-        paths = [path for path in sorted(self.outside - self._output) if path[0] == "/" and "__pycache__" not in path]
-        return [*(f"wrote {path}" for path in paths if Path(path).is_file()), *self._escapes]
+        return self._describe_escapes(*(self._before_exit or (self.outside, self._escapes)))
+
+    def escapes_at_exit(self) -> bool:
+        """Return whether the `atexit` handlers have changed something outside of the folder. `escapes` omits that."""
+        return self._describe_escapes(self.outside, self._escapes) != self.escapes()
+
+    def _describe_escapes(self, written: set[str], others: list[str]) -> list[str]:
+        paths = [path for path in sorted(written - self._output) if path[0] == "/" and "__pycache__" not in path]
+        return [*(f"wrote {path}" for path in paths if Path(path).is_file()), *others]
 
     def _on_symlink(self, call: Call) -> list[Action]:
         self._created.add(path := self._path(replace(call, arguments=call.arguments.partition(", ")[2])))
@@ -201,18 +215,21 @@ class Watcher(_Watcher):
         text = os.fsdecode(call.strings()[0])
         if text == READY:
             self.threads.clear()
+            self.notes.clear()
         elif text[0] == INHERITED:
             for number, path, is_kept in json.loads(text[1:]):
                 self._process.set(number, _Open(path=path, marks=number == call.descriptor()), not is_kept)
                 if number in (1, 2):
                     self._output.add(path)
-            return []
         elif text[0] == LINE:
             position, _, line = text[1:].partition(" ")
             for thread in (call.thread, 0):
                 self._marked.setdefault(thread, []).append((int(position), line))
-            return []
-        return [Mark(text)]
+        elif text[0] == NOTE:
+            self.notes[text[1:]] = None
+        elif text == EXITING:
+            self._before_exit = set(self.outside), list(self._escapes)
+        return [Mark(text)] if text[0] in (READY, ACKNOWLEDGED, RETURNED) else []
 
     _on_symlinkat = _on_symlink
     _on_unlinkat = _on_unlink

@@ -57,7 +57,7 @@ def test_a_correct_save_survives_all_kinds_and_each_has_its_line_in_the_summary(
     assert sweep(*usual(partial(put, "f")), kinds=ALL).splitlines() == [
         "crash: all 10 disk states",
         "kill: all 5 disk states",
-        "interrupt: all 10 runs",
+        "interrupt: all 12 runs",
         "disk-full: all 11 runs",
     ]
 
@@ -132,7 +132,7 @@ async def in_a_thread_of_trio(text):
 
 @pytest.mark.parametrize("save", [deferring, blocking, in_a_thread, on_asyncio, in_a_thread_of_trio])
 def test_a_program_that_puts_ctrl_c_off_may_write_in_place(sweep, save):
-    assert re.match("interrupt: (all )?3 runs", sweep(*usual(save), kinds="interrupt"))
+    assert re.match("interrupt: (all )?5 runs", sweep(*usual(save), kinds="interrupt"))
 
 
 def test_ctrl_c_arrives_although_the_test_ignores_it_and_may_end_the_process(sweep):

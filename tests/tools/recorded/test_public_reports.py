@@ -20,6 +20,7 @@ RELEASES = [line.split() for line in (FOLDER / "packages.txt").read_text().split
 DAMAGE = {
     "black": "a full disk: AssertionError: the check returned False",
     "cachecontrol": "a kill: AssertionError: the cache has a wrong body",
+    "click": "an interrupt (Ctrl-C): JSONDecodeError",
     "cpython": "a full disk: CalledProcessError",
     "dictdatabase": "a kill: JSONDecodeError",
     "happi": "an interrupt (Ctrl-C): KeyError",

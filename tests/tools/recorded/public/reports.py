@@ -1,6 +1,7 @@
 """One test for each report, with the kind of fault that the report names. Each imports its package from `PYTHONPATH`."""
 
 import io
+import json
 import logging
 import os
 import subprocess
@@ -83,6 +84,16 @@ def test_pickledb(tmp_path):
         db.dump() if hasattr(db, "dump") else db.save()
 
     old_or_new(save, lambda: load().get("key"), tmp_path, "interrupt")
+
+
+def test_click(tmp_path):
+    click = import_module("click")
+
+    def save(text):
+        with click.open_file("settings", "w", atomic=True) as file:
+            json.dump({"key": text}, file)
+
+    old_or_new(save, lambda: json.loads(Path("settings").read_text())["key"], tmp_path, "interrupt")
 
 
 def test_pip(tmp_path):

@@ -1,0 +1,38 @@
+"""Run the `atexit` handlers that a fork has registered, and none that it has inherited from the test.
+
+Python runs the newest handler first. So the fork begins by registering one that never returns. `atexit._clear()` would be
+shorter, but it finalizes the objects that only a handler holds, and thus deletes temporary files of the test.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+
+class ExitHandlers:
+    """The handlers that this process registers from now on."""
+
+    def __init__(self) -> None:
+        self._then: Callable[[], None] | None = None
+        atexit.register(self._end)
+        finalize: Any = weakref.finalize  # all finalizers share one handler, which the test may have registered
+        for inherited in list(finalize._registry):
+            inherited.atexit = False
+        finalize._registered_with_atexit = False
+
+    def run(self, then: Callable[[], None]) -> None:
+        """Run the handlers, call `then`, and end the process."""
+        self._then = then
+        atexit._run_exitfuncs()
+        self._end()  # the program has cleared the list
+
+    def _end(self) -> None:
+        if self._then:
+            try:
+                self._then()
+            finally:
+                os._exit(0)
