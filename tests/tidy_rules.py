@@ -390,12 +390,15 @@ def top_level_is_known(tree: Tree) -> list[str]:
 
 # What is not used at all
 
+# Users save files with pickle, so a program under a crash test does too. It reads only what it has written.
+PICKLING_PROGRAM = "tests/tools/recorded/savers.py"
+
 
 def nothing_is_unpickled_or_evaluated(tree: Tree) -> list[str]:
     wrong = []
     for source in tree.sources:
         for found in source.imports:
-            if found.top in ("pickle", "marshal", "shelve"):
+            if found.top in ("pickle", "marshal", "shelve") and source.path != PICKLING_PROGRAM:
                 wrong.append(source.found(found.line, f"{found.top} is not used here"))
         for node in source.nodes:
             if isinstance(node, ast.Call) and is_name(node.func, "eval", "exec"):

@@ -4,7 +4,7 @@ import atexit
 import csv
 import json
 import os
-import pickle  # tidy: a program under test reads back its own file
+import pickle
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, contextmanager
