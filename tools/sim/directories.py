@@ -13,6 +13,7 @@ from tempfile import mkdtemp
 from types import MappingProxyType
 from typing import Any
 
+from shardkv.peer.cut_entries import save_cut_entries
 from shardkv.peer.past_format import FOLDER as PAST_FOLDER
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.storage import format_of
@@ -51,7 +52,11 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
                     )
                     LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_fill, disk))
                     made.add(folder / name)
-            if folder / name in made and (past := world._pasts.get(name)) is not None:
+            if folder / name not in made:
+                continue
+            for entries in world._cut_entries.get(name, ()):
+                save_cut_entries(folder / name, group._gid, peer, entries)
+            if (past := world._pasts.get(name)) is not None:
                 for number in past.sizes():
                     DiskFiles(folder / name / PAST_FOLDER).append(number, past.read(number))
     return sorted(made)
