@@ -124,6 +124,8 @@ class Facts:
     """The first and the last compacted entry that it has. Only `verify` tells it, and not that of an older peer."""
     disk_ids: Mapping[int, int] = field(default_factory=dict)
     """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
+    own_machine: bool = False
+    """Whether it runs a user's state machine, whose state was checked only by checksums."""
 
     def has_removed(self, peer: int) -> bool:
         """Whether the removal of this peer is committed here."""

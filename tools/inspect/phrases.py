@@ -19,3 +19,7 @@ def token_words(id_hex: str, name: str | None = None) -> str:
 def is_token_or_operator(by: str) -> bool:
     """Whether `by` names a caller, and not a peer or nobody."""
     return _TOKEN in by or by == OPERATOR
+
+
+OWN_MACHINE = "state/ belongs to a state machine of your own, whose records `inspect` does not understand"
+"""The `without_state` of such a peer. It is no damage."""

@@ -6,8 +6,19 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+import trio
+
+import shardkv
+from shardkv.ctrler.config_store import FORMAT, addresses_key
+from shardkv.protocol import Put
+from shardkv.raftlog.codec import dumps
+from shardkv.testing import SimpleMachine
+from shardkv.tools.sim.directories import write_directories
+from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.world import simulate
 from tests.support.disks import FIRST, SECOND, in_force, posted
-from tests.tools.inspect.helpers import run
+from tests.tools.inspect.helpers import browser_data, in_this_process, run
 from tests.tools.inspect.made import CLUSTER, Made, command, commands, noop, note
 from tests.tools.inspect.played_peer import make_past
 from tests.tools.inspect.small_peer import damage_record
@@ -63,3 +74,62 @@ def test_the_first_line_says_how_the_last_run_ended(tmp_path: Path) -> None:
         peer = Made(0, [command(2, 2, in_force(FIRST, 0))], 2, gid=0, journal=[note(0, "start", 1), note(1, last, 2)])
         out = run("info", peer.write(tmp_path / last))[1]
         assert out.splitlines()[0].endswith(words) and "group 1 has shard" in out and "…" not in out
+
+
+def test_a_controllers_records_are_shown_as_configurations_with_the_present_servers(tmp_path: Path) -> None:
+    report = Put(addresses_key(1).encode(), dumps([FORMAT, {"added": "localhost:1"}, CLUSTER]), 0)
+    steps = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1), report]
+    peer = Made(0, [command(2 + n, 2, one) for n, one in enumerate(steps)], 5, gid=0).write(tmp_path)
+    with in_this_process():
+        assert json.loads(run("info", peer, "--json")[1])["servers"] == [[1, ["added"]]]
+        assert "group 1: added" in run("info", peer)[1]
+        out = run("replay", peer, "--to-index", 4, "--scan")[1]
+        assert "\nconfiguration 1 with change 2 unfinished\n  group 1 has shards" in out
+        assert "the latest change, to configuration 2: group 1 has" in out and "\\" not in out
+        run(peer, "--html", tmp_path / "page")
+    assert "the latest change, to configuration 2" in str(browser_data(tmp_path / "page"))
+
+
+def test_an_embedded_store_is_named_by_its_folder(tmp_path: Path) -> None:
+    with shardkv.open_sync(folder := tmp_path / "notes") as kv:
+        kv.put("key", b"value")
+    with in_this_process():
+        out = run("info", folder)[1]
+        assert out.startswith(f"{folder} is an embedded store") and "server-0-0" not in out
+        assert run("scan", folder)[1].endswith("\n1 row\n")
+
+
+class Last(SimpleMachine):
+    tables = ("last",)
+
+    def execute(self, txn, command):
+        txn.put("last", b"command", command)
+        return b"ok"
+
+
+@pytest.mark.slow
+def test_a_users_own_state_is_not_checked_but_damage_to_it_is_found(tmp_path: Path) -> None:
+    async def body(world):
+        group = SimGroup(world, 1, 3, Last)
+        group.start()
+        await group.client().call(b"tea")
+        await trio.sleep(60)
+        return write_directories([group], tmp_path)[0]
+
+    def verdict():
+        found = json.loads(run(tmp_path, "--json")[1])
+        return found["result"], [one["kind"] for one in found["findings"] if one["place"] == str(peer)]
+
+    peer = simulate(body)
+    with in_this_process():
+        assert verdict() == ("partial", ["not-compared"])
+        assert [run(*words)[0] for words in (["info", peer], ["scan", peer], [tmp_path, "--html", tmp_path / "p"])] == [
+            0,
+            3,
+            3,
+        ]
+        file = peer / "state" / "data.mdb"
+        good = file.read_bytes()
+        for old, new in ((b"tea", b"sea"), (b"last@0", b"lasu@0")):
+            file.write_bytes(good.replace(old, new))
+            assert verdict() == ("faulty", ["damaged"])

@@ -30,9 +30,10 @@ from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.configs import shard_config_in
-from shardkv.tools.inspect.phrases import is_token_or_operator
+from shardkv.tools.inspect.phrases import OWN_MACHINE, is_token_or_operator
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, named, safe
+from shardkv.tools.inspect.records import owner_lines
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, safe
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
 KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
@@ -56,7 +57,8 @@ def info(directories: list[Path], as_json: bool) -> None:
     state_hash state_hash_now without_state without_log config config_committed shards records records_wrong
     checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes} starts [{number
     time_ms clean snapshot replayed last repaired configuration_num unfinished_change snapshots_received text}]
-    stopped_cleanly and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
+    stopped_cleanly servers [[gid, [name]]] (as last reported to a controller)
+    and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
     Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
     or if one of them cannot be used (without_log or without_state says why).
     """
@@ -66,7 +68,8 @@ def info(directories: list[Path], as_json: bool) -> None:
             put_out(peer)
         else:
             _print_info(place, peer)
-        wrong = peer["records_wrong"] or peer["without_state"] or (peer["recovers"] or {}).get("contradiction")
+        lacks_state = peer["without_state"] not in (None, OWN_MACHINE)
+        wrong = peer["records_wrong"] or lacks_state or (peer["recovers"] or {}).get("contradiction")
         worst = max(worst, NEGATIVE if wrong or peer.get("without_log") else 0)
     sys.exit(worst)
 
@@ -75,6 +78,8 @@ def _print_info(place: Path, found: Row) -> None:
     from rich.table import Column, Table
     from rich.text import Text
 
+    if _is_embedded(found):  # its stamp has the numbers of a peer, which mean nothing
+        found = found | {"name": str(place), **dict.fromkeys(("cluster", "gid", "peer"))}
     click.echo("\n".join(map(safe, _story(found))))
     if recovers := found["recovers"]:
         click.echo(safe(f"{found['name']} would recover {recovers['text']}"))
@@ -94,14 +99,23 @@ def _print_info(place: Path, found: Row) -> None:
     put_table(table)
 
 
+def _is_embedded(found: Row) -> bool:
+    return not (found["cluster"] or "").strip("0")
+
+
+def _what_it_is(found: Row) -> str:
+    if found["without_state"] == OWN_MACHINE:
+        return f"a peer of group {found['gid']}, which runs a state machine of your own"
+    if _is_embedded(found):
+        return "an embedded store"
+    if found["gid"]:
+        return f"a peer of group {found['gid']}, which stores keys"
+    return "a controller, which assigns shards to groups"
+
+
 def _story(found: Row) -> Iterator[str]:
     """What the peer is, how it is doing, and what its last start recovered."""
-    what = (
-        f"a peer of group {found['gid']}, which stores keys"
-        if found["gid"]
-        else "a controller, which assigns shards to groups"
-    )
-    what = what if found["cluster"].strip("0") else "an embedded store"
+    what = _what_it_is(found)
     ended = {True: "It was stopped cleanly", False: "It has crashed or was killed", None: "It does not run"}
     yield f"{found['name']} is {what}. {'It runs' if found['running'] else ended[found.get('stopped_cleanly')]}."
     if found["records_wrong"]:
@@ -120,22 +134,18 @@ def _story(found: Row) -> Iterator[str]:
 _LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
 
 
-def _owners(info: Row) -> Iterator[str]:
-    if (config := shard_config_in(info)) is None:
-        return
-    for gid, peers in config.groups.items():
-        shards = (shard for shard, owner in enumerate(config.shards) if owner == gid)
-        yield f"group {gid} has {named('shard', shards)}: {', '.join(peers)}"
-
-
 def _info_lines(key: str, value: Any) -> list[str]:
     if key == "past":
         return ["past/ cannot be read" if value["bytes"] is None else f"{value['bytes']} bytes"]
+    if key == "servers":
+        return [f"group {gid}: {', '.join(names)}" for gid, names in value] or ["none"]
     if key == "shards":
-        return [f"{s}: {state}, num {num}, {rows} rows" for s, state, num, _, rows, *_ in value] or ["none"]
+        return [f"{s}: {state}, num {num}, {counted(rows, 'row')}" for s, state, num, _, rows, *_ in value] or ["none"]
     if key in ("config", "config_committed"):
+        config = shard_config_in(value)
+        owners = () if config is None else owner_lines(config)
         following = "" if value["next"] is None else f", changing to {value['next']}"
-        return [f"{value['num']}{following}", *filter(None, [value.get("damaged")]), *_owners(value)]
+        return [f"{value['num']}{following}", *filter(None, [value.get("damaged")]), *owners]
     return (value or ["none"]) if key == "records_wrong" else [str(value)]
 
 

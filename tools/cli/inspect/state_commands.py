@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,9 @@ from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, war
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.ask.scope import is_folder
+from shardkv.tools.inspect.configs import shard_config_in
 from shardkv.tools.inspect.phrases import STORED_STATE
+from shardkv.tools.inspect.records import owner_lines, record_words
 from shardkv.tools.inspect.times import FORMS
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
@@ -242,10 +244,10 @@ def row_line(row: Row, complete: bool) -> str:
     if "at" in row:
         return at_line(row)
     if "shown" in row:
-        return f"{row['shown']} rows" + ("" if row["next"] is None else ", and more: --limit")
+        return counted(row["shown"], "row") + ("" if row["next"] is None else ", and more: --limit")
     state = "" if row["state"] == "serving" else f" [{row['state']}]"
     value = legible(row["value"], row["bytes"]) if isinstance(row["value"], str) else row["value"]
-    value = value if complete else _short(value)
+    value = value if complete else record_words(row["key"], value) or _short(value)
     held = f"version {row['version']}, {row['bytes']} bytes{_expiry(row)}"
     return f"{row['key']}  shard {row['shard']}{state}, {held}  {value}"
 
@@ -347,8 +349,8 @@ def replay(
     Example: shardkv inspect replay shardkv-data/server-1-0 --to-index applied
     --json: one object per line: peer at [term, index] start (the state that the log was applied to) entries committed
     state_hash rows size sessions shards [[shard state num gid rows size sessions tick]] stored [term, index]
-    stored_hash compared (nothing hash rows) findings [text]; with --key: one as of `get`; with --scan: rows and the
-    end, as of `scan`.
+    stored_hash compared (nothing hash rows) findings [text] and, of a controller, config {num next json}; with --key: one
+    as of `get`; with --scan: rows and the end, as of `scan`.
     """
     options["key"] = None if key is None else key_hex(key, in_hex)
     options["prefix"] = key_hex(prefix, in_hex) if scanned else None
@@ -357,21 +359,38 @@ def replay(
     sys.exit(NEGATIVE if summary["findings"] else 0)
 
 
+def _config_lines(found: Row) -> Iterator[str]:
+    if found["num"] is None:
+        yield safe(f"a damaged configuration ({found['damaged']})")
+        return
+    unfinished = "" if found["next"] is None else f" with change {found['next']} unfinished"
+    yield f"configuration {found['num']}{unfinished}"
+    if (config := shard_config_in(found)) is not None:
+        yield from (f"  {line}" for line in owner_lines(config))
+
+
+def _shard_lines(shards: Iterable[list[Any]]) -> Iterator[str]:
+    for shard, state, num, gid, rows, size, sessions, tick in shards:
+        if state != "absent":
+            given = "" if gid is None else f", given to group {gid}"
+            yield f"  shard {shard}: {state} at num {num}{given}; {_amounts(rows, size, sessions)}, tick {tick}"
+
+
+def _amounts(rows: int, size: int, sessions: int) -> str:
+    return f"{counted(rows, 'row')} of {size} bytes, {counted(sessions, 'session')}"
+
+
 def _replay_text(row: Row, complete: bool) -> str:
+    if "found" in row:
+        words = record_words(row["key"], row["value"])
+        return f"{key_line(row)}\n{words}" if words else key_text(row)
     if "findings" not in row:
-        return key_text(row) if "found" in row else row_line(row, complete)
+        return row_line(row, complete)
     term, index = row["at"]
     sure = "" if row["committed"] else ", NOT KNOWN TO BE COMMITTED: it may never take effect"
     lines = [f"at index {index}, term {term}: {row['entries']} entries applied to {row['start']}{sure}"]
-    lines.append(
-        f"state hash {row['state_hash']}, {row['rows']} rows of {row['size']} bytes, {row['sessions']} sessions"
-    )
-    for shard, state, num, gid, rows, size, count, tick in row["shards"]:
-        if state == "absent":
-            continue
-        given = "" if gid is None else f", given to group {gid}"
-        held = f"{rows} rows of {size} bytes, {count} sessions, tick {tick}"
-        lines.append(f"  shard {shard}: {state} at num {num}{given}; {held}")
+    lines.append(f"state hash {row['state_hash']}, {_amounts(row['rows'], row['size'], row['sessions'])}")
+    lines += _config_lines(row["config"]) if "config" in row else _shard_lines(row["shards"])
     stored = f"the stored state of index {row['stored'][1]}"
     if row["compared"] == "nothing":
         lines.append(f"not compared with {stored}")

@@ -19,6 +19,7 @@ from shardkv.tools.inspect.facts import Disk, Problem
 from shardkv.tools.inspect.judge.cross_check import OLD_COPY, Group, Log, replacing, went_back
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, Kind, listed
 from shardkv.tools.inspect.judge.member_check import BY_HAND, way_on
+from shardkv.tools.inspect.phrases import OWN_MACHINE
 from shardkv.tools.inspect.words import clock, counted, position
 
 EVIDENCE_MAX = 10
@@ -37,6 +38,8 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
         if disk.facts is None:
             text = "it runs an older release, which tells only its damage and its committed entries"
             yield Finding("unchecked", "not-compared", place, text, advice="Give its directory instead of its address.")
+        elif disk.facts.own_machine:
+            yield Finding("unchecked", "not-compared", place, f"{OWN_MACHINE}: only its log and checksums were checked")
         return
     gone = _gone(disk)
     if not disk.opened and not gone:

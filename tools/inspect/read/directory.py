@@ -43,6 +43,7 @@ from shardkv.store.directory import DATA_FILE, LOCK_FILE
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
+from shardkv.tools.inspect.phrases import OWN_MACHINE
 from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.stopped import watching
 from shardkv.tools.inspect.words import has_no_log
@@ -193,6 +194,11 @@ class OpenPeer:
         """Whether it has never had a log."""
         return "log" not in self.engines and not self.without_log
 
+    @property
+    def has_own_machine(self) -> bool:
+        """Whether state/ is that of a user's state machine. Its engine is open, but there is no `view`."""
+        return self.without_state == OWN_MACHINE
+
     def warning(self) -> dict[str, str]:
         """For an answer (see `verbs`): the key `cut_off` if a part of its file is gone, else `warning` if log/ is."""
         lacks = [self.without_log and f"this answer is without log/: {self.without_log}", self.cut]
@@ -230,7 +236,7 @@ class OpenPeer:
         if self.without_state:
             raise StoreError(self.without_state)
         with ExitStack() as stack:
-            log, meta = self._pair(stack)
+            log, meta = self.pair(stack)
             machine = _machine(self.stamps["state"])
             state = meta
             if not self.is_kvsrv:
@@ -243,7 +249,8 @@ class OpenPeer:
                 machine = GroupMachine(stored or shards or NSHARDS)
             yield View(log, meta, state, machine)
 
-    def _pair(self, stack: ExitStack) -> tuple[ReadTxn | None, ReadTxn]:
+    def pair(self, stack: ExitStack) -> tuple[ReadTxn | None, ReadTxn]:
+        """Begin to read log/ and state/ at one moment, until `stack` is closed."""
         state = self.engines["state"]
         if "log" not in self.engines:
             return None, stack.enter_context(state.read())
@@ -270,6 +277,17 @@ def tables_of(stamp: Stamp, *, with_log: bool) -> tuple[str, ...]:
     return state_tables(machine.tables) if with_log else kvsrv_tables(machine)
 
 
+def _own_tables(path: Path) -> tuple[str, ...]:
+    """Return the tables of a state/ that belongs to a user's state machine, or else none.
+
+    Each table exists in two slots. Damage to a name would break such a pair, so it does not pass for another machine.
+    """
+    names = max(table_names(path), key=len, default=set())
+    tables = {name.removesuffix("@0") for name in names if name.endswith("@0")}
+    is_whole = bool(tables) and names == set(state_tables(sorted(tables)))
+    return tuple(sorted(names)) if is_whole and not tables.issuperset(KvMachine().tables) else ()
+
+
 def mismatch(stamps: Mapping[str, Stamp]) -> str:
     """What is wrong if log/ and state/ belong to two peers, else ""."""
     a, b = stamps.get("log", stamps["state"]), stamps["state"]
@@ -280,8 +298,8 @@ def mismatch(stamps: Mapping[str, Stamp]) -> str:
 
 
 def open_peer(directory: Path, *, mixed: bool = False) -> AbstractContextManager[OpenPeer]:
-    """Open a peer's directory. Raises `StoreError`, and `TwoPeers` unless `mixed` allows it. At the end of the block it may
-    raise `stopped.Started`."""
+    """Open a peer's directory. Raises `StoreError`, also for two peers' databases (`TwoPeers`) or a user's
+    state machine, unless `mixed` allows those. At the end of the block it may raise `stopped.Started`."""
     return _open(directory, ("log", "state"), mixed=mixed)
 
 
@@ -325,6 +343,10 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
         if not mixed and not errors and (wrong := mismatch(stamps)):
             raise TwoPeers(wrong)
         why = {kind: str(error) for kind, error in errors.items()}
+        if "state" in engines and _own_tables(paths["state"]):
+            if "state" in needed and not mixed:
+                raise NotThere(f"{directory}: {OWN_MACHINE}")
+            why["state"] = OWN_MACHINE
         with _because(lack):
             yield OpenPeer(directory, stamps, engines, not stopped, why.get("state", ""), why.get("log", ""), lack)
 
@@ -373,7 +395,7 @@ def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log:
     try:
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:
             stamp = read_stamp(txn, str(path))
-        tables = LOG_TABLES if path.name == "log" else tables_of(stamp, with_log=with_log)
+        tables = LOG_TABLES if path.name == "log" else _own_tables(source) or tables_of(stamp, with_log=with_log)
         return stamp, stack.enter_context(closing(open_tables(tables)))
     except CannotOpen as error:
         raise type(error)(str(error).replace(str(source), str(path))) from error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 
 from shardkv.config import NSHARDS
@@ -28,7 +29,7 @@ from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.read.directory import OpenPeer, open_either, open_log
 from shardkv.tools.inspect.read.readable import ends, indexes
 from shardkv.tools.inspect.read.shard_count import shard_count
-from shardkv.tools.inspect.read.state import Moment, joins, moment
+from shardkv.tools.inspect.read.state import Moment, joins, moment, record_in
 from shardkv.tools.inspect.read.verify import damaged_records, record_count
 from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.inspect.starts import starts_in
@@ -43,7 +44,7 @@ KEYS = (
     *("membership", "learners", "additions"),
     *("intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
     *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past"),
-    *("starts", "stopped_cleanly"),
+    *("starts", "stopped_cleanly", "servers"),
 )
 """The keys of `info --json`, in their order. Then come the sizes of log and state."""
 
@@ -70,6 +71,7 @@ def info(directory: Path) -> Row:
         }
         if not peer.without_state:
             found |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
+            found["servers"] = _servers(peer) if peer.is_controller else None
         found["recovers"] = recovers(peer, found)
         with suppress(StoreError):  # `records_wrong` or `without_log` names the damage
             found["starts"] = _starts(journal := _journal(peer))
@@ -168,7 +170,20 @@ def _state(peer: OpenPeer) -> Row:
             table = now.machine.shard_table(now.txn) if now.shards_known else []
             return found | {"shards": [list(row) for row in table]}
         committed = None if peer.without_log else committed_configuration(peer)
-        return found | {"config": _configuration(now, shards), "config_committed": committed}
+        return found | {"config": configuration_at(now, shards), "config_committed": committed}
+
+
+def _servers(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
+    """Return each group's peers, as last reported to this controller. A configuration names those at the group's join."""
+    from shardkv.ctrler.config_store import CURRENT, addresses_key, unpack_config, unpack_group  # which loads Trio
+
+    with suppress(StoreError, CodecError), moment(peer, through_log="log" in peer.engines) as now:
+        record = partial(record_in, now.machine, now.txn)
+        groups = unpack_config(current).groups if (current := record(CURRENT)) else {}
+        return [
+            (gid, list(unpack_group(record(addresses_key(gid)), None)[0] or names)) for gid, names in groups.items()
+        ]
+    return None
 
 
 def _past(peer: OpenPeer) -> Row:
@@ -186,12 +201,13 @@ def committed_configuration(peer: OpenPeer) -> Row:
     one."""
     shards = shard_count(peer)
     with suppress(CorruptLog, CorruptRecord), moment(peer, through_log="log" in peer.engines) as now:
-        return _configuration(now, shards)
+        return configuration_at(now, shards)
     with moment(peer) as now:
-        return _configuration(now, shards)
+        return configuration_at(now, shards)
 
 
-def _configuration(now: Moment, shards: int | None) -> Row:
+def configuration_at(now: Moment, shards: int | None) -> Row:
+    """Return {num, next, json} of a controller's state."""
     from shardkv.ctrler.service import configuration  # which imports all of a peer
 
     found = configuration(now.txn, shards or NSHARDS)
@@ -217,6 +233,8 @@ def recovers(peer: OpenPeer, head: Row) -> Row:
         "later_text": "",
         "contradiction": False,
     }
+    if peer.has_own_machine:
+        return found | {"text": "the state of your own state machine, which is not checked"}
     if peer.without_state:
         return found | {"text": "no state: state/ cannot be used"}
     if peer.without_log:
@@ -258,7 +276,7 @@ def _holds_at(peer: OpenPeer, index: int) -> str:
 
 def _holds(now: Moment) -> str:
     if now.is_controller:
-        config = _configuration(now, None)
+        config = configuration_at(now, None)
         if config["num"] is None:
             return f"a damaged configuration ({config['damaged']})"
         running = "" if config["next"] is None else f" with change {config['next']} unfinished"

@@ -13,6 +13,7 @@ from shardkv.tools.inspect.read.describe import Style, keys_in, plain, redacted
 from shardkv.tools.inspect.read.past import Step, operations_of, outcomes_of, played
 from shardkv.tools.inspect.read.state import Player
 from shardkv.tools.inspect.read.token_names import without_verifiers
+from shardkv.tools.inspect.records import record_words
 from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, multiline
 
 
@@ -46,15 +47,17 @@ def _values(player: Player, keys: list[bytes], time_ms: int, style: Style) -> li
         elif 0 < row.expires_ms <= max(record.time_ms, time_ms + record.ahead_ms):
             found.append("expired")
         else:
-            found.append([row.version, _text(row.value, style), row.expires_ms and row.expires_ms - record.ahead_ms])
+            text = _text(key, row.value, style)
+            found.append([row.version, text, row.expires_ms and row.expires_ms - record.ahead_ms])
     return found
 
 
-def _text(value: bytes, style: Style) -> str:
+def _text(key: bytes, value: bytes, style: Style) -> str:
     if style.salt is not None:
         return redacted(value, style.salt)
     if style.controller:
         value = without_verifiers(value)
         with suppress(CodecError):
-            value = json.dumps(plain(loads_stored(value))).encode()
+            fields = plain(loads_stored(value))
+            value = (record_words(key.decode(errors="replace"), fields) or json.dumps(fields)).encode()
     return multiline(value, PAGE_VALUE_BYTES)

@@ -35,6 +35,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.phrases import STORED_STATE
 from shardkv.tools.inspect.read.directory import NotThere, OpenPeer, open_peer
+from shardkv.tools.inspect.read.info import configuration_at
 from shardkv.tools.inspect.read.past import Past, Reach, Step, check_reaches, imported, own_state, reach, reach_in
 from shardkv.tools.inspect.read.readable import readable_entries
 from shardkv.tools.inspect.read.shard_count import shard_count
@@ -125,6 +126,8 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
             peer.name, peer.is_controller, player.at, here.stored, True, player.view, player.machine, here.last, known
         )
         summary = _summary(then, reached, max(here.committed, target.committed))
+        if peer.is_controller:
+            summary["config"] = configuration_at(then, target.shards)
         yield then, {**summary, **_comparison(peer, here, then, from_stored)}
 
 

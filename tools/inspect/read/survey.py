@@ -125,6 +125,16 @@ def facts(peer: OpenPeer, view: View, unapplied: Unapplied | None = None) -> Row
     return found
 
 
+def own_machine_facts(peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: Unapplied | None) -> Row:
+    """Return the facts of a peer with a user's state machine: those of its log, and where its state stands."""
+    applied, members, _ = read_applied(meta)
+    return (
+        _identity(peer)
+        | _log_facts(peer, log, (applied, members), unapplied)
+        | {"applied": applied, "own_machine": True}
+    )
+
+
 def _identity(peer: OpenPeer) -> Row:
     stamp = peer.stamp
     owner = [stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation]

@@ -10,7 +10,7 @@ fit. The stored hash is that of the stored state, and the counts of each shard a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -55,7 +55,7 @@ from shardkv.tools.inspect.read.directory import (
 from shardkv.tools.inspect.read.readable import digest, indexes
 from shardkv.tools.inspect.read.scan import events_of
 from shardkv.tools.inspect.read.state import HELD
-from shardkv.tools.inspect.read.survey import Unapplied, facts
+from shardkv.tools.inspect.read.survey import Unapplied, facts, own_machine_facts
 from shardkv.tools.inspect.read.window import past_damage
 from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.words import Row, position, shown
@@ -161,20 +161,37 @@ def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -
         for name in peer.engines:
             report.add(_damage_of(name), damaged_records(peer, progress.add, name))
         if not report.findings:
+            check = _check_own_machine if peer.has_own_machine else _check_contents
             try:
-                with peer.view() as view:
-                    unapplied = (
-                        None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
-                    )
-                    if not report.findings:
-                        report.add("state", [*_hash(view), *_shards(view)])
-                    if isinstance(compared, str) and all(report.kinds.get(one) == "crash" for one in report.findings):
-                        report.facts = facts(peer, view, unapplied) | _past(directory, view, report.revokes)
+                check(peer, report, progress, compared)
             except (CorruptRecord, CorruptLog, CodecError) as error:
                 report.findings.append(str(error))
         if report.facts is not None:
             report.facts["past_damage"] = past_damage(directory)
         return report, peer.running
+
+
+def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
+    with peer.view() as view:
+        unapplied = None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
+        if not report.findings:
+            report.add("state", [*_hash(view), *_shards(view)])
+        if _wants_facts(report, compared):
+            report.facts = facts(peer, view, unapplied) | _past(peer.directory, view, report.revokes)
+
+
+def _check_own_machine(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
+    """Check the log, and that it continues the state. What the state should hold, only the user's code knows."""
+    with ExitStack() as stack:
+        log, meta = peer.pair(stack)
+        assert log is not None, "a state with slots has a log"
+        unapplied = _check_log(log, meta, report, progress, compared)
+        if _wants_facts(report, compared):
+            report.facts = own_machine_facts(peer, log, meta, unapplied)
+
+
+def _wants_facts(report: VerifyReport, compared: Compared) -> bool:
+    return isinstance(compared, str) and all(report.kinds.get(one) == "crash" for one in report.findings)
 
 
 # --- records ---------------------------------------------------------------------------------------------------------

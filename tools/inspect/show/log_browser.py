@@ -30,6 +30,8 @@ TEXT_MAX = 1000
 """The words of an operation are cut after so many characters."""
 STORY = {
     "leader": "election",
+    "truncation": "truncation",
+    "caught-up": "caught-up",
     **{kind: kind for kind in ("start", "stop", "crash", "error", "snapshot", "pause", "deposed", "request")},
 }
 """The kinds of events that stand between the entries, and their names there."""
