@@ -21,34 +21,34 @@ BEFORE = {"cut-entries.1": PUTS[:1]}
 AFTER = {**BEFORE, "cut-entries.2": BEHIND}
 
 
-def setup_with_an_earlier_save():
+def setup_with_an_earlier_save() -> None:
     cut_entries.save_cut_entries(make_damaged(PEER), 1, 0, PUTS[:1])
 
 
-def check():
+def check() -> None:
     assert saves(PEER) == AFTER or (saves(PEER), logged_behind(PEER)) == (BEFORE, BEHIND), "entries are destroyed"
     hard = start(PEER).hard
     assert (hard.mode, hard.recover_to, logged_behind(PEER), saves(PEER)) == (Mode.RECOVERING, PUTS[-1].id, [], AFTER)
 
 
-def sweep(folder, kind, runs=60):
-    return check_crashes(
+def sweep(folder: Path, kind: str, runs: int = 60) -> None:
+    check_crashes(
         lambda: start(PEER), check=check, setup=setup_with_an_earlier_save, folder=folder, kinds=[kind], runs=runs
     )
 
 
 @pytest.mark.parametrize(("kind", "runs"), [("crash", 60), ("kill", 60), ("disk-full", 20)])
-def test_no_fault_during_a_repair_destroys_an_entry(tmp_path, kind, runs):
+def test_no_fault_during_a_repair_destroys_an_entry(tmp_path: Path, kind: str, runs: int) -> None:
     sweep(tmp_path, kind, runs)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["crash", "disk-full"])
-def test_no_fault_of_a_larger_sample_destroys_an_entry(tmp_path, kind):
+def test_no_fault_of_a_larger_sample_destroys_an_entry(tmp_path: Path, kind: str) -> None:
     sweep(tmp_path, kind, runs=1000)
 
 
-def test_a_save_whose_name_is_not_synced_is_found(tmp_path, monkeypatch):
+def test_a_save_whose_name_is_not_synced_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cut_entries, "sync_directory", lambda path: None)
     with pytest.raises(AssertionError, match="entries are destroyed"):
         sweep(tmp_path, "crash")

@@ -10,6 +10,7 @@ from shardkv.protocol import Put, encode_command
 from shardkv.raftlog import storage
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import Entry, EntryKind, HardState, InitialState, LogId, Member, Membership
+from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 
@@ -29,7 +30,7 @@ BEHIND = [entry for entry in PUTS if entry.index > DAMAGED]
 def make_damaged(directory: Path) -> Path:
     """Make a voter of two with an empty state. Its damaged entry might have removed the other voter."""
 
-    def fill(txn):
+    def fill(txn: WriteTxn) -> None:
         storage.fill_log(txn, PAIR)
         storage.append_entries(txn, PUTS)
         storage.write_hard(txn, HardState(1, 0, 1, highest=PUTS[-1].id, log_end=PUTS[-1].id))

@@ -5,11 +5,10 @@ of all their disks. The damaged peer is made the leader as early as possible, be
 """
 
 import shutil
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import lmdb  # tidy: our engine neither lists all tables nor writes a wrong checksum
 import pytest
 import trio
 
@@ -18,6 +17,8 @@ from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.service import create_controller, run_controller
 from shardkv.errors import leaves
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.host import run_peer
 from shardkv.peer.raft_replica import create_peer
@@ -26,13 +27,15 @@ from shardkv.protocol import Method
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.store.engine import CorruptRecord, StoreError
-from shardkv.store.records import open_record
+from shardkv.raftlog.storage import LOG_TABLES, state_tables
+from shardkv.store.engine import StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.files.peer_directory import set_aside
 from shardkv.tools.cluster.procedures.replacement import agreed_disk
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_status
 from tests.support.waiting import LIMIT_S
+from tests.tools.inspect.small_peer import damage_record
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
 
@@ -171,43 +174,38 @@ def used(tmp_path_factory):
         yield trio.run(use, tmp_path_factory.mktemp("used"))
 
 
-def opened(database):
-    return lmdb.open(str(database), max_dbs=32, lock=False, sync=False, map_size=1 << 30)
-
-
-def records_of(directory):
-    """Read all records without our engine, by (database, table, key)."""
-    records = {}
-    for database in ("log", "state"):
-        with opened(directory / database) as env, env.begin() as txn:
-            for table in [name for name, _ in txn.cursor()]:
-                for key, record in txn.cursor(env.open_db(table, txn, create=False)):
-                    records[database, table.decode(), key] = record
-    return records
+def tables_of(peer):
+    """Yield (database, table, open engine) for each table of a stopped peer."""
+    machine = GroupMachine(SHARDS) if peer.gid else KvMachine()
+    for database, tables in (("log", LOG_TABLES), ("state", state_tables(machine.tables))):
+        with closing(LmdbEngine.open_readonly(peer.directory / database, tables)) as engine:
+            for table in tables:
+                yield database, table, engine
 
 
 def records_in(part, peer):
-    records = {at: record for at, record in records_of(peer.directory).items() if f"{at[0]}/{at[1]}".startswith(part)}
+    """Return the payloads by their places: (database, table, key)."""
+    records = {}
+    for database, table, engine in tables_of(peer):
+        if f"{database}/{table}".startswith(part):
+            with engine.read() as txn:
+                records |= {(database, table, key): payload for key, payload in txn.scan(table)}
     assert len(records) >= 4
     return records
 
 
-def damaged_records(directory):
-    for (database, table, key), record in records_of(directory).items():
-        try:
-            open_record(table, key, record)
-        except CorruptRecord:
-            yield database, table, key
+def damaged_records(peer):
+    return [
+        (database, table, key) for database, table, engine in tables_of(peer) for key, _, _ in engine.damaged(table)
+    ]
 
 
 def damaged_copy(group, folder, place):
     """Copy the disks of a group, and flip a bit on the victim's. Return the settings of the copies."""
     shutil.rmtree(folder, ignore_errors=True)
     copies = [replace(peer, directory=shutil.copytree(peer.directory, folder / peer.name)) for peer in group]
-    database, table, key = place
-    with opened(copies[VICTIM].directory / database) as env, env.begin(env.open_db(table.encode()), write=True) as txn:
-        record = txn.get(key)
-        txn.put(key, record[:-1] + bytes([record[-1] ^ 1]))
+    damage_record(copies[VICTIM].directory, *place)
+    assert damaged_records(copies[VICTIM]) == [place]
     return copies
 
 
@@ -249,7 +247,7 @@ async def heal(group, place, check_answers):
             create(victim, recover_to=position)
             async with running([victim], events):
                 await until_it_serves(rpc, group, check_answers)
-    assert list(damaged_records(victim.directory)) == []
+    assert damaged_records(victim) == []
     return events
 
 
@@ -267,14 +265,14 @@ async def test_a_controller_gets_its_groups_configuration_whichever_record_is_da
         assert reported and all(config["json"] == used.configurations[config["num"]] for config in reported)
 
 
-def kind_of(place, record):
+def kind_of(place, payload):
     """Tell records apart that other code reads, or that are repaired in another way."""
     database, table, key = place
     name = table.partition("@")[0]
     if name == "journal":
         return name, any(key)  # line 0 is the hard state
     if name == "rows":
-        return name, open_record(table, key, record)[0]  # this byte says whether it expires
+        return name, payload[0]  # this byte says whether it expires
     if name in ("sessions", "session_order", "expiry"):
         return name, len(key)
     return database, name, key
@@ -286,7 +284,7 @@ async def test_a_peer_of_a_shard_group_gets_its_keys_whichever_kind_of_record_is
         async with shardkv.connect(addresses(used.controllers)) as kv:
             assert {key: (await kv.get(key)).value for key in used.values} == used.values
 
-    places = {kind_of(place, record): place for place, record in records_in(part, used.group[VICTIM]).items()}
+    places = {kind_of(place, payload): place for place, payload in records_in(part, used.group[VICTIM]).items()}
     controllers = [
         replace(peer, directory=shutil.copytree(peer.directory, tmp_path / peer.name)) for peer in used.controllers
     ]
