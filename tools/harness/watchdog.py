@@ -78,7 +78,7 @@ def main(words: Sequence[str]) -> NoReturn:
     connection, message = socket.socket(fileno=int(descriptor)), b""
     with suppress(ProcessLookupError):
         # The socket alone would not do: a fork of the test can keep it open.
-        select.select([connection, open_process(int(owner_pid))], [], [])
+        select.select([connection.fileno(), open_process(int(owner_pid))], [], [])
     with suppress(OSError):
         message = connection.recv(1, socket.MSG_DONTWAIT)
     if message != DISMISSED:
