@@ -5,7 +5,9 @@ It checks and replays nothing, so it is the least that a question about a whole 
 
 import struct
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import cbor2
 import lmdb
@@ -14,7 +16,7 @@ FRAME = struct.Struct(">BBII")
 ENTRIES_FRAME, COMMAND_ENTRY, SEAL_BYTES = 2, 1, 5
 
 
-def entries_of(peer):
+def entries_of(peer: Path) -> Iterator[list[Any]]:
     """Yield the entries of `past/` and then of `log/`, which may overlap. See docs/reference/disk-format.md."""
     for segment in sorted(peer.glob("past/*.seg")):
         with segment.open("rb") as file:
@@ -29,7 +31,7 @@ def entries_of(peer):
                 yield cbor2.loads(record[SEAL_BYTES:])
 
 
-def count_operations(peer):
+def count_operations(peer: Path) -> int:
     seen, count = set(), 0
     for entry in entries_of(peer):
         _, index, kind, *_ = entry

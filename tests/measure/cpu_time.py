@@ -8,18 +8,20 @@ import os
 import resource
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 
 PR_SET_CHILD_SUBREAPER = 36
 
 
-def cpu_seconds(command, cwd):
+def cpu_seconds(command: Sequence[object], cwd: Path) -> float:
     """Run a command that must succeed, and return the CPU time of all its processes once they have ended."""
     line = [sys.executable, "-P", __file__, *map(str, command)]
     return float(subprocess.run(line, cwd=cwd, stdout=subprocess.PIPE, check=True).stdout)
 
 
-def main(command):
+def main(command: list[str]) -> None:
     if ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         sys.exit("cannot adopt orphaned processes")
     done = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)

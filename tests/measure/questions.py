@@ -3,6 +3,7 @@
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
@@ -31,13 +32,13 @@ QUESTIONS = (
 ROUNDS = 3
 
 
-def command(python, *words):
+def command(python: str | Path, *words: object) -> list[str]:
     """Return the line for the shardkv of this Python's environment, whatever the current directory has."""
-    return [python, "-P", "-m", "shardkv", *map(str, words)]
+    return [str(python), "-P", "-m", "shardkv", *map(str, words)]
 
 
 @contextmanager
-def running(python, folder, *options):
+def running(python: str | Path, folder: Path, *options: object) -> Iterator[None]:
     try:
         subprocess.run(command(python, "up", "--detach", "--dir", folder, *options), stdout=subprocess.PIPE, check=True)
         yield
@@ -45,10 +46,10 @@ def running(python, folder, *options):
         subprocess.run(command(python, "down", "--dir", folder), stdout=subprocess.PIPE)
 
 
-async def put_each_key(folder, keys, value):
+async def put_each_key(folder: Path, keys: int, value: bytes) -> None:
     numbers = iter(range(keys))
 
-    async def put_some(kv):
+    async def put_some(kv: shardkv.Client) -> None:
         for number in numbers:
             await kv.put(f"user/{number:07}", value)
 
@@ -57,7 +58,7 @@ async def put_each_key(folder, keys, value):
             nursery.start_soon(put_some, kv)
 
 
-def prepare(python, place, writes):
+def prepare(python: str | Path, place: Path, writes: int) -> dict[str, list[object]]:
     """Write a cluster's disks, with four puts to each key. Return the arguments of `inspect` for each question."""
     folder, ends = place / "questioned", []
     with running(python, folder, "--election-timeout-ms", 2000):
@@ -69,11 +70,13 @@ def prepare(python, place, writes):
     return {question: [values.get(word, word) for word in question.split()] for question in QUESTIONS}
 
 
-def main(writes=200_000):
+def main(writes: int = 200_000) -> None:
     with TemporaryDirectory() as name:
         place = Path(name)
         questions = prepare(sys.executable, place, writes)
-        lines = {"the bare decoder": [sys.executable, "-P", bare_decoder.__file__, *place.glob("*/server-[12]-0")]}
+        lines = {
+            "the bare decoder": [sys.executable, "-P", bare_decoder.__file__, *map(str, place.glob("*/server-[12]-0"))]
+        }
         lines |= {f"`{question}`": command(sys.executable, "inspect", *words) for question, words in questions.items()}
         seconds = {what: median(cpu_seconds(line, place) for _ in range(ROUNDS)) for what, line in lines.items()}
     rows = [(what, f"{used:.2f}", f"{used / seconds['the bare decoder']:.1f}") for what, used in seconds.items()]

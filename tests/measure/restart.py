@@ -10,32 +10,35 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import trio
 
 from shardkv.peer.members import members_at
-from shardkv.tools.bench.etcd import etcd_members
+from shardkv.tools.bench.etcd import EtcdSystem, etcd_members
 from shardkv.tools.bench.generator import BenchError
+from shardkv.tools.cluster.files.manifest import Manifest
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.remote.peer_calls import controller_client, leader_among, network
 from tests.measure.figures import markdown
 from tests.measure.questions import command, running
 
 
-def start(line):
+def start(line: Any) -> subprocess.Popen[bytes]:
     return subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-def kill(process):
+def kill(process: subprocess.Popen[bytes]) -> None:
     process.kill()
     process.wait()
 
 
-async def until(condition, *arguments):
+async def until(condition: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
     with trio.fail_after(60):
         while True:
             with suppress(OSError, BenchError):
@@ -47,23 +50,23 @@ async def until(condition, *arguments):
 class Controllers:
     name = "a controller"
 
-    def __init__(self, manifest, processes):
+    def __init__(self, manifest: Manifest, processes: list[subprocess.Popen[bytes]]) -> None:
         self.manifest, self.processes = manifest, processes
 
-    def network(self):
+    def network(self) -> Any:
         return network(self.manifest.cluster, self.manifest.token)
 
-    async def leader(self):
+    async def leader(self) -> int:
         async with self.network() as rpc:
             return int((await until(leader_among, rpc, self.manifest.addresses(0), 0.5))[-1])
 
-    async def change(self, leader):
+    async def change(self, leader: int) -> None:
         async with self.network() as rpc:
             await controller_client(rpc, self.manifest.controllers).move(0, 1)
 
-    async def progress(self, peer):
+    async def progress(self, peer: int) -> int:
         address = self.manifest.controllers[peer]
-        socket.create_connection(tuple(address.split(":"))).close()  # cheaper than a failing call
+        socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2]))).close()  # cheaper than a failing call
         async with self.network() as rpc:  # a new one has no backoff from earlier failures
             return max((told.commit for told in (await members_at(rpc, 0, [address])).values()), default=0)
 
@@ -71,30 +74,30 @@ class Controllers:
 class Etcd:
     name = "a member of etcd"
 
-    def __init__(self, system):
+    def __init__(self, system: EtcdSystem) -> None:
         self.system, self.processes = system, [member.process for member in system.members]
 
-    async def leader(self):
+    async def leader(self) -> int:
         return self.system.members.index(await self.system.leader())
 
-    async def change(self, leader):
+    async def change(self, leader: int) -> None:
         self.system.members[leader].post("/v3/kv/put", json.dumps({"key": "YQ=="}))
 
-    async def progress(self, peer):
+    async def progress(self, peer: int) -> int:
         reply = self.system.members[peer].post("/v3/kv/range", json.dumps({"key": "YQ==", "serializable": True}))
         return int(reply["header"]["revision"])
 
 
-async def restart_a_follower(group, down_s, cleanup):
+async def restart_a_follower(group: Controllers | Etcd, down_s: float, cleanup: ExitStack) -> tuple[float, float]:
     """Return the seconds until it has caught up, and its CPU seconds by then."""
     leader = await group.leader()
     peer = (leader + 1) % 3
     kill(group.processes[peer])
     await group.change(leader)
-    goal = await until(group.progress, leader)
+    goal: int = await until(group.progress, leader)
     await trio.sleep(down_s)
 
-    async def has_caught_up():
+    async def has_caught_up() -> bool:
         return await group.progress(peer) >= goal
 
     began = time.monotonic()
@@ -105,7 +108,7 @@ async def restart_a_follower(group, down_s, cleanup):
     return time.monotonic() - began, sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
-def main(rounds=9):
+def main(rounds: int = 9) -> None:
     with TemporaryDirectory() as name, ExitStack() as cleanup:
         folder = Path(name, "cluster")
         with running(sys.executable, folder, "--groups", 1, "--replicas", 1):
@@ -114,7 +117,10 @@ def main(rounds=9):
         for peer in peers:
             cleanup.callback(kill, peer)
         etcd = cleanup.enter_context(etcd_members(Path(name, "etcd")))
-        times = {Controllers(need_manifest(folder), peers): [], Etcd(etcd): []}
+        times: dict[Controllers | Etcd, list[tuple[float, float]]] = {
+            Controllers(need_manifest(folder), peers): [],
+            Etcd(etcd): [],
+        }
         for turn in range(rounds):
             for group, pairs in times.items():
                 # The downtime varies, so that the starts fall at different points between two heartbeats.

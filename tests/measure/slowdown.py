@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from tests.measure.questions import command, prepare, running
 from tests.tools.installed import has_commit, install_release, install_wheel
 
 LAST_RELEASE = "ed7a4d5"
+Pairs = list[tuple[float, float]]
 
 CLUSTER_TEST = """
 async def test_a_restart(shardkv_both):
@@ -48,7 +50,7 @@ with shardkv.connect_sync(folder) as kv:
 """
 
 
-def in_turns(measure, old, new, rounds):
+def in_turns(measure: Callable[[Path], float], old: Path, new: Path, rounds: int) -> Pairs:
     """Return a pair (old, new) of CPU times for each round. The versions alternate in going first."""
     pairs = []
     for turn in range(rounds + 1):
@@ -57,26 +59,26 @@ def in_turns(measure, old, new, rounds):
     return pairs[1:]  # the first round compiles bytecode and fills caches
 
 
-def question_seconds(place, words, python):
+def question_seconds(place: Path, words: list[object], python: Path) -> float:
     return cpu_seconds(command(python, "inspect", *words), place)
 
 
-def cluster_test_seconds(place, half, python):
+def cluster_test_seconds(place: Path, half: str, python: Path) -> float:
     return cpu_seconds([python, "-m", "pytest", "test_restart.py", "-k", half], place)
 
 
-def cluster_of(python):
+def cluster_of(python: Path) -> Path:
     return python.parents[1] / "cluster"
 
 
-def call_seconds(call, count, python):
+def call_seconds(call: str, count: int, python: Path) -> float:
     """Return the CPU time of the client and all peers for these calls."""
     status = subprocess.check_output(command(python, "status", "--json", "--dir", cluster_of(python)))
     pids = [str(json.loads(line)["pid"]) for line in status.splitlines()]
     return float(subprocess.check_output([python, "-P", "-c", CALLS, cluster_of(python), call, str(count), *pids]))
 
 
-def measure_all(old, new, place, writes, rounds):
+def measure_all(old: Path, new: Path, place: Path, writes: int, rounds: int) -> dict[str, Pairs]:
     compare = partial(in_turns, old=old, new=new, rounds=rounds)
     pairs = {}
     for question, words in prepare(old, place, writes).items():  # both versions can read the old one's disks
@@ -92,7 +94,7 @@ def measure_all(old, new, place, writes, rounds):
     return pairs
 
 
-def report(pairs_by_work, limit):
+def report(pairs_by_work: dict[str, Pairs], limit: float) -> tuple[str, list[str]]:
     """Return the table, and the names of the rows that are slower than the limit allows."""
     rows, slower = [], []
     for work, pairs in pairs_by_work.items():
@@ -104,7 +106,7 @@ def report(pairs_by_work, limit):
     return markdown(("work", "release, CPU s", "now, CPU s", "ratio", "its range"), rows), slower
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.measure.slowdown", description=__doc__)
     parser.add_argument("--release", default=LAST_RELEASE, help="a commit (default: %(default)s)")
     parser.add_argument("--writes", type=int, default=20_000, help="in the log for `inspect` (default: %(default)s)")
