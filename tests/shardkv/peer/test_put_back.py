@@ -19,7 +19,6 @@ from shardkv.raftlog.storage import LOG_TABLES, write_hard
 from shardkv.raftlog.types import HardState, LogId
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.rescue import copy_databases
 from shardkv.store.stamp import Stamp
 from shardkv.testing import check_crashes
 from shardkv.tools.inspect.read.directory import NotThere, environments
@@ -207,15 +206,14 @@ def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path
 @pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.usefixtures("fingerprints_by_content")
-def test_a_power_cut_during_a_rescue_leaves_no_copy_or_a_whole_one(tmp_path):
-    def rescue():
-        engines = [LmdbEngine.open_readonly(tmp_path / "moved" / kind, LOG_TABLES, lock=False) for kind in KINDS]
-        copy_databases(engines, tmp_path / "unfinished", tmp_path / COPY)
-        write_marker(tmp_path / COPY)
+def test_a_power_cut_while_a_copy_is_marked_never_lets_old_files_pass_for_the_disk(tmp_path):
+    def setup():
+        make_disk(tmp_path, b"old", boot=1)
+        make_disk(tmp_path / COPY, b"saved")
 
     def check(returned):
-        assert not returned or find_disk(tmp_path).copy
-        if (tmp_path / COPY).exists():
-            assert labels(tmp_path / COPY / kind for kind in KINDS) == [b"saved"] * 2
+        disk = find_disk(tmp_path)
+        assert labels(disk.databases.values()) == ([] if disk.refusal else [b"saved"] * 2)
+        assert not (returned and disk.refusal)
 
-    check_crashes(rescue, setup=lambda: make_disk(tmp_path / "moved", b"saved"), check=check, folder=tmp_path)
+    check_crashes(lambda: write_marker(tmp_path / COPY), setup=setup, check=check, folder=tmp_path)
