@@ -245,6 +245,7 @@ def _accidents(run: Runner) -> None:
     run("inspect scan killed-in-a-move --at 2001-01-01", "that time is not kept")
     for options in ("", f"--key {key}", "--scan"):
         run(f"inspect replay {peer} --to-index 4 {options} --json")
+    run("inspect replay killed-in-a-move/server-0-0 --to-index commit --json")
     for line in ("verify", "timeline", "shiviz", "config-history"):
         run(f"inspect {line} killed-in-a-move --json")
     run("inspect verdict killed-in-a-move --json")
@@ -406,14 +407,13 @@ def _pytest(run: Runner) -> None:
 
 # --- what no run shows -----------------------------------------------------------------------------------------------
 
-RARE_KEYS = {"shardkv watch": "reset", "shardkv inspect timeline": "until_ms"}
+RARE_KEYS = {"shardkv watch": ["reset"], "shardkv inspect timeline": ["until_ms", "likely_until_ms", "last_index"]}
 
 
 def _help(run: Runner) -> None:
-    """Some exit codes need a bug in shardkv, and two keys need an accident. This sees only that `--help` names them."""
+    """Some exit codes need a bug in shardkv, and some keys need an accident. This sees only that `--help` names them."""
     for name, command in commands():
         text = " ".join((command.help or "").split())
         for sentence in re.findall(r"Exit codes?\b(.*?)(?:\.(?: |$)|$)", text):
             run.lines += [f"help {name}: exit={code}" for code in re.findall(r"(?:^|[:,;]) (\d+)\b", sentence)]
-        if name in RARE_KEYS and RARE_KEYS[name] in text:
-            run.lines.append(f"help {name}: key={RARE_KEYS[name]}")
+        run.lines += [f"help {name}: key={key}" for key in RARE_KEYS.get(name, ()) if key in text]

@@ -54,7 +54,7 @@ class Evidence:
     def _read_journal(self, disk: PeerTrace) -> None:
         followed = None
         for line in disk.journal:
-            name, term, peer, time_ms = line["name"], line["term"], line["peer"], line["time_ms"]
+            name, term, peer, time_ms = line["name"], line["term"], line["peer"], int(line["time_ms"])
             if name == "follow" and peer is not None:
                 followed = line["boot"], term
             elif name == "pre-candidate" and followed == (line["boot"], term):
