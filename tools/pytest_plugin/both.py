@@ -96,6 +96,8 @@ def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
         raise error
     if mistakes := factory._faults.at_end():
         pytest.fail("\n".join(mistakes), False)
+    # Judge the disks as part of the test: a timeout that struck in the hook for its report would end all of pytest.
+    _ = factory._faults_on_disks
 
 
 def _show_warning(missed: list[str], show: Any, text: Any, kind: Any, file: str, line: int, *more: Any) -> None:
