@@ -180,7 +180,7 @@ def websockets():
         yield call
         task.cancel()
 
-    return serve, connect
+    return serve, connect, "asyncio", [WebSocketException, OSError, EOFError]  # it logs failed handshakes and pings
 
 
 def hypercorn():
@@ -261,3 +261,17 @@ def pymodbus():
         client.close()
 
     return minimal_server(502, answer), connect
+
+
+def httpcore_in_a_block():
+    from httpcore import AsyncConnectionPool
+
+    @asynccontextmanager
+    async def connect():
+        async def call(number):
+            return int((await pool.request("GET", f"http://server/{number}")).content)
+
+        async with AsyncConnectionPool(max_connections=1) as pool:
+            yield call
+
+    return serve_http_on_trio, connect, "trio"

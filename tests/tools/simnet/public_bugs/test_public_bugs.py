@@ -42,6 +42,8 @@ BUGS = {
     "wyoming-48": ("wyoming", "wyoming==1.8.0", "cancel", "unhandled ConnectionResetError"),
     "coredis-143": ("coredis", "coredis==4.10.1", "cancel", WRONG_REPLY),
     "pymodbus-2580": ("pymodbus", "pymodbus==3.8.6", "cancel", WRONG_REPLY),
+    "httpcore-564": ("httpcore_in_a_block", "httpcore==0.15.0", "cancel", "were still in-flight"),
+    "httpcore-642": ("httpcore_in_a_block", "httpcore==0.16.3", "cancel", NO_RECOVERY),
 }
 FIXED = {
     "redis": "redis==4.5.5",
@@ -69,7 +71,7 @@ def trial(tmp_path, monkeypatch):
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_affected_version_fails(trial, bug) -> None:
     library, pin, sweep, message = BUGS[bug]
-    report = trial(library, pin, f"test_it.py::test_{sweep}").stdout
+    report = trial(library, pin, f"test_it.py::test_{sweep}", "--maxfail=5").stdout
     assert "the test fails at" in report
     assert message in report
 
