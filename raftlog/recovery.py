@@ -33,6 +33,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Protocol, runtime_checkable
 
 from shardkv.raftlog.codec import (
     CodecError,
@@ -334,6 +336,8 @@ def _repair(log: Engine, applied: Base, alone: bool, save_cut: SaveCut | None) -
         REPAIR.begin.reach()
         notes = [str(finding) for finding in _repair_meta(txn)]
         hard = read_hard(txn)
+        if isinstance(log, _FileEngine) and _has_misplaced_key(log):
+            notes += _restore_order(log, txn)
         entries = _read_entries(txn, applied[0])
         notes += [str(finding) for finding in entries.bad]
 
@@ -371,6 +375,43 @@ def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
             boots = [record.boot for record in read_journal(txn)]
         txn.put("meta", b"boot", dumps(max(boots, default=1)))
         yield Finding("meta", b"boot", error.why if isinstance(error, CorruptRecord) else str(error))
+
+
+@runtime_checkable
+class _FileEngine(Protocol):
+    """An engine whose keys lie in a file, where damage can put them out of order."""
+
+    def salvage(self, table: str) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield each committed key and payload as they lie, with None for the payload of a damaged record."""
+
+
+def _has_misplaced_key(log: _FileEngine) -> bool:
+    try:
+        return any(key >= next_key for (key, _), (next_key, _) in pairwise(log.salvage("entries")))
+    except StoreError:
+        return False  # missing records are found as a gap, or by `log_end`
+
+
+def _restore_order(log: _FileEngine, txn: WriteTxn) -> list[str]:
+    """Write the entries again, with an empty record in the place of each damaged one. Return a note on each of those.
+
+    A search can go astray at a misplaced key. The repair would then cut readable entries unseen, or read in a circle.
+    """
+    txn.delete_range("entries", b"", None)
+    notes = []
+    index = 0
+    for key, payload in log.salvage("entries"):
+        stored_index = int.from_bytes(key, "big")
+        if payload is None:
+            index += 1
+            notes.append(f"log/entries was out of order: a damaged record had the key {stored_index}")
+        elif stored_index > index:
+            index = stored_index
+        else:
+            # An intact record is misplaced, so a page of another time lies here. Either version may be the wrong one.
+            raise CorruptLog(f"log/entries has record {stored_index} after record {index}")
+        txn.put("entries", index_key(index), payload or b"", append=True)
+    return notes
 
 
 def _readable_base(txn: ReadTxn) -> Base | None:

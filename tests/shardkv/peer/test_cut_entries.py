@@ -7,12 +7,13 @@ import pytest
 
 from shardkv.peer import cut_entries
 from shardkv.peer.cut_entries import read_cut_entries, save_cut_entries
+from shardkv.raftlog.storage import index_key
 from shardkv.raftlog.types import Mode
 from shardkv.store import failpoints
 from shardkv.store.engine import DamagedFile, StoreError
 from shardkv.store.stamp import TooNew
 from shardkv.tools.cluster.files.peer_directory import set_aside
-from tests.support.cut_log import BEHIND, PUTS, damage_entry, logged_behind, make_damaged, saves, start
+from tests.support.cut_log import BEHIND, DAMAGED, PUTS, damage_entry, logged_behind, make_damaged, saves, start
 
 
 @pytest.fixture
@@ -31,6 +32,16 @@ def test_entries_behind_a_second_damaged_one_are_saved_too(peer):
     damage_entry(peer, 7)
     start(peer)
     assert [entry.index for entry in saves(peer)["cut-entries.1"]] == [6, 8, 9]
+
+
+@pytest.mark.parametrize(("index", "wrong"), [(5, 13), (5, 7), (5, 4), (3, 3 + 2**40), (7, 3), (9, 1), (9, 11)])
+def test_a_flipped_bit_in_a_key_hides_no_other_entry(peer, index, wrong):
+    file, key_length = peer / "log" / "data.mdb", b"\x08\0"
+    file.write_bytes(file.read_bytes().replace(key_length + index_key(index), key_length + index_key(wrong)))
+    initial = start(peer)
+    readable = [entry for entry in PUTS if entry.index not in (index, DAMAGED)]
+    assert [*initial.entries[1:], *saves(peer).get("cut-entries.1", ())] == readable
+    assert (initial.hard.mode, initial.hard.recover_to) == (Mode.RECOVERING, PUTS[-1].id)
 
 
 def test_each_later_repair_that_cuts_a_readable_entry_has_its_own_file(peer):
