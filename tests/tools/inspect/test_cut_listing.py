@@ -11,6 +11,7 @@ from shardkv.raftlog.storage import index_key, read_entries
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.recovery.copies import Cluster, newer_copies
+from shardkv.tools.recovery.disk_backup import back_up_disks
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
@@ -96,6 +97,33 @@ def test_a_simulated_peer_saves_too_and_beside_a_healthy_majority_nothing_counts
         cluster = disks.open(tmp_path / moment)
         assert cluster.lost_writes().limits == ()
         assert [one.severity for one in cluster.verdict().findings if advice in one.advice] == ["note"]
+
+
+@pytest.mark.slow
+def test_a_backup_from_disks_names_the_file_unless_a_majority_is_intact(tmp_path):
+    name, folder = "server-1-2", tmp_path / "cluster"
+
+    async def body(world):
+        cluster = SimCluster(world, service=True)
+        cluster.store.start()
+        group = cluster.start_group(1)
+        await cluster.controller_client().join({1: group._addresses})
+        for key in "abc":
+            await cluster.client().put(key, b"value")
+        await cluster.settle()
+        group.crash(2)
+        with MemoryEngine(world._disks[name, "log"]).read() as txn:
+            last_but_one = list(read_entries(txn))[-2]
+        world._disks[name, "log"].corrupt("entries", index_key(last_but_one.index))
+        del world._disks[name, "state"]
+        group.start(2)
+        write_directories(cluster._raft_groups(), folder)
+
+    simulate(body)
+    _, alone = back_up_disks([folder / "server-0-0", folder / name], tmp_path / "alone.backup", None)
+    _, together = back_up_disks([folder], tmp_path / "together.backup", None)
+    assert str(folder / name / "cut-entries.1") in " ".join(alone)
+    assert "cut-entries" not in " ".join(together)
 
 
 def test_a_cluster_is_not_called_fine_while_only_the_file_has_the_entries(file, tmp_path):

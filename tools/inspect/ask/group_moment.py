@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from shardkv.peer.cut_entries import cut_files, unused_text
 from shardkv.tools.inspect.answers import Move, typed
 from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
@@ -150,6 +151,14 @@ class GroupDisks:
             )
         if self.sees_every_commit and self._question.at_ms is None and self._alive_ms + SKEW_MS < as_of_ms:
             yield self._ends_early()
+        yield from map(unused_text, self._cut_files())
+
+    def _cut_files(self) -> list[Path]:
+        """List the files of cut entries that may have commits which these logs lack."""
+        # Half of the voters are not enough here: the damaged entry may have removed one of two.
+        if 2 * len(self._voting) > len(self.voters):
+            return []
+        return [file for place, disk in self.disks.items() if not disk.shape.counts for file in cut_files(place)]
 
     def _ends_early(self) -> str:
         return (
