@@ -145,14 +145,16 @@ def frozen(groups: Mapping[int, Group], known: InForce) -> set[int]:
 
 def left_frozen(group: Group, known: InForce) -> set[int]:
     """Return the shards that the group owns, but still holds frozen for a change that has ended."""
-    applied = max((log.facts.applied[1] for log in group.logs if log.facts.applied), default=0)
-    if any(log.shape.last.index > applied for log in group.logs):
-        return set()  # a later entry may serve them again
+    peers = witnesses(group)
+    newest = max(peers, key=lambda facts: facts.applied or (0, 0), default=None)
+    if newest is None or newest.applied is None:
+        return set()  # the peers at hand may only lag
+    ahead = [facts for facts in peers if facts.shape and facts.shape.last.index > newest.applied.index]
+    may_be_kept = {shard for facts in ahead for shard in facts.moves}  # by an entry that no stored state has yet
     owned = {shard for shard, gid in enumerate(known.stage.owners) if gid == group.gid}
-    records = _stored(group).items()
-    return owned & {
-        shard for shard, record in records if record.state == "frozen" and record.num <= known.stage.current
-    }
+    records = (newest.shards or {}).items()
+    stuck = {shard for shard, record in records if record.state == "frozen" and record.num <= known.stage.current}
+    return (stuck & owned) - may_be_kept
 
 
 def has_a_stray_copy(group: Group, known: InForce) -> bool:
