@@ -45,6 +45,7 @@ BUGS = {
     "httpcore-564": ("httpcore_in_a_block", "httpcore==0.15.0", "cancel", "were still in-flight"),
     "httpcore-642": ("httpcore_in_a_block", "httpcore==0.16.3", "cancel", NO_RECOVERY),
 }
+WITH_OUR_DEPENDENCIES = {"httpcore==0.15.0"}  # it asks for anyio 3, which does not work with a current Trio
 FIXED = {
     "redis": "redis==4.5.5",
     "httpcore": "httpcore2==2.18.4",
@@ -57,7 +58,8 @@ FIXED = {
 def trial(tmp_path, monkeypatch):
     def run(library, pin, *options):
         packages, folder = tmp_path / "site-packages", tmp_path / "tests"
-        subprocess.run([*pip(), "install", "--quiet", "--no-compile", "--target", packages, pin], check=True)
+        wanted = [pin, "--no-deps"] if pin in WITH_OUR_DEPENDENCIES else [pin]
+        subprocess.run([*pip(), "install", "--quiet", "--no-compile", "--target", packages, *wanted], check=True)
         monkeypatch.setenv("PYTHONPATH", str(packages), prepend=":")
         folder.mkdir()
         for file in (ROOT / "docs/examples/library/trial.py", Path(__file__).with_name("libraries.py")):
@@ -71,7 +73,7 @@ def trial(tmp_path, monkeypatch):
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_affected_version_fails(trial, bug) -> None:
     library, pin, sweep, message = BUGS[bug]
-    report = trial(library, pin, f"test_it.py::test_{sweep}", "--maxfail=5").stdout
+    report = trial(library, pin, f"test_it.py::test_{sweep}").stdout
     assert "the test fails at" in report
     assert message in report
 

@@ -6,7 +6,6 @@ For "kill" the peer closes its socket, as the kernel does for a dead process. Fo
 import asyncio
 import socket
 import struct
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -26,7 +25,7 @@ def send_with_fault(sock, data, kind, rng):
     cut = rng.randint(0, len(data))
     sock.sendall(data[:cut])
     if rng.random() < 0.7:
-        time.sleep(rng.uniform(0, 2 * TIMEOUT_S if kind == "pause" else GAP_S))  # tidy: a real delay is the fault
+        trio.run(trio.sleep, rng.uniform(0, 2 * TIMEOUT_S if kind == "pause" else GAP_S))  # a real delay is the fault
     if kind == "reset":
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     if kind in ("reset", "kill"):
