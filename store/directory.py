@@ -307,16 +307,28 @@ def locked_directory(path: Path) -> Iterator[None]:
 def hold_directory(path: Path) -> Iterator[bool]:
     """Try to be the only holder of a directory during this block, and yield whether that has succeeded. Raises `OSError`.
 
-    The lock is on the directory itself, so it outlives any file in it. It does not block `locked_directory`. Where there are
+    The lock is on the directory itself, so it outlives any file in it. It is independent of any `flock`. Where there are
     no locks that belong to a descriptor, it always succeeds."""
     with ExitStack() as until:
         handle = owned(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         until.callback(end_ownership, handle)
-        with locked_directory(path):  # a directory takes only shared locks of ranges, so look and lock in one step
-            is_free = not locked_by_others(handle, 0, 1)
-            if is_free and sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
-                lock_range(handle, fcntl.F_RDLCK, 0, 1)
-        yield is_free
+        yield _lock_alone(handle)
+
+
+_HOLD_TRIES = 5
+
+
+def _lock_alone(directory: int) -> bool:
+    """A directory takes only shared locks of ranges. Each process locks before it looks, so two never miss each other."""
+    if sys.platform != "linux" or not hasattr(fcntl, "F_OFD_SETLK"):
+        return True
+    for _ in range(_HOLD_TRIES):
+        lock_range(directory, fcntl.F_RDLCK, 0, 1)
+        if not locked_by_others(directory, 0, 1):
+            return True
+        lock_range(directory, fcntl.F_UNLCK, 0, 1)
+        time.sleep(os.urandom(1)[0] / 10_000)  # up to 25 ms: the other may have seen this lock, and stepped back too
+    return False
 
 
 @contextmanager

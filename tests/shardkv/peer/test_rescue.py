@@ -10,6 +10,7 @@ import signal
 import struct
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
@@ -27,7 +28,7 @@ from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice,
 from shardkv.protocol import Method
 from shardkv.store import rescue as copying
 from shardkv.store.data_file import read_file_sizes
-from shardkv.store.directory import end_ownership, take_ownership
+from shardkv.store.directory import end_ownership, hold_directory, locked_directory, take_ownership
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import SEEMS_FULL
@@ -162,6 +163,25 @@ async def test_no_second_process_starts_from_old_files_beside_one_that_is_about_
         with pytest.raises(StoreError, match="unless it is rescuing"):
             await serve._start(run_controller, None, peer.settings, on_event=print, stop=peer.stop)
     assert find_disk(peer.directory).copy
+
+
+def test_a_start_does_not_wait_for_an_flock_on_its_directory(tmp_path):
+    """As in `flock DIRECTORY shardkv serve`."""
+
+    def hold_twice():
+        with hold_directory(tmp_path) as first, hold_directory(tmp_path) as second:
+            return first, second
+
+    with ThreadPoolExecutor() as threads, locked_directory(tmp_path):
+        assert threads.submit(hold_twice).result(LIMIT_S) == (True, False)
+
+
+def test_two_starts_that_meet_do_not_both_give_up(tmp_path, monkeypatch):
+    with ExitStack() as rival:
+        assert rival.enter_context(hold_directory(tmp_path))
+        monkeypatch.setattr("time.sleep", lambda seconds: rival.close())
+        with hold_directory(tmp_path) as is_held:
+            assert is_held
 
 
 async def test_a_copy_in_another_directory_than_the_peer_had_is_left_to_the_operator(tmp_path):
