@@ -41,6 +41,7 @@ from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from tests.support import clusters
 from tests.support.cli import call
 from tests.support.waiting import LIMIT_S, eventually, until
@@ -190,6 +191,12 @@ async def test_a_copy_in_another_directory_than_the_peer_had_is_left_to_the_oper
         peer.directory.mkdir()
     await peer.start_and_stop()
     assert "has no marker" in peer.error and rescued_copy(peer.directory)
+
+
+def test_nobody_is_told_to_start_a_rescued_peer_whose_group_was_recovered(tmp_path):
+    copies = {name: tmp_path / name / "rescued-1" for name in ("server-1-0", "server-2-0")}
+    (step,) = unfinished(Situation(rescued=copies, retired=frozenset({2})))
+    assert "server-1-0" in step.text
 
 
 def test_a_file_with_a_leaked_page_is_copied_too(tmp_path):

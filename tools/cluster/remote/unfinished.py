@@ -109,7 +109,9 @@ def unfinished(now: Situation) -> list[Step]:
         text = f"{', '.join(sorted(now.rescuing))}: still copying deleted files. Do not kill such a peer: it exits by itself"
         return [*steps, Step("rescuing", text, is_due=False)]
     for name, copy in sorted(now.rescued.items()):
-        steps.append(Step("rescued", f"files of {name} were deleted or replaced. {put_back_text(copy)}", is_due=False))
+        if gid_in(name) not in now.retired:  # those must stay off
+            text = f"files of {name} were deleted or replaced. {put_back_text(copy)}"
+            steps.append(Step("rescued", text, is_due=False))
     if (first := _first_keys(now)) is not None:
         return [*steps, first]
     if now.stopped:
