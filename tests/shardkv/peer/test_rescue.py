@@ -22,6 +22,7 @@ import shardkv
 from shardkv.ctrler.service import create_controller, run_controller
 from shardkv.errors import leaves
 from shardkv.peer import disk, rescue
+from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import find_disk
 from shardkv.peer.replica import FATAL_EXIT
 from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
@@ -129,6 +130,20 @@ async def test_a_peer_that_loses_a_lock_file_opens_its_databases_again(tmp_path,
         await eventually(lambda: len(peer.starts()) == 2 or peer.error)
         peer.stop.set()
     assert peer.error is None and (peer.directory / file).exists() and not rescued_copy(peer.directory)
+
+
+async def test_a_peer_keeps_its_files_open_while_an_rm_goes_from_a_lock_to_the_data(tmp_path, monkeypatch):
+    look = OpenDatabases.have_lost_locks
+
+    def look_then_delete(databases):
+        if are_lost := look(databases):
+            shutil.rmtree(databases.directory / "log")
+        return are_lost
+
+    monkeypatch.setattr(OpenDatabases, "have_lost_locks", look_then_delete)
+    async with running(tmp_path) as peer:
+        (peer.directory / "log/owner.lock").unlink()
+    assert find_disk(peer.directory).copy and not peer.has_said("opens its databases again")
 
 
 async def test_a_peer_that_lost_its_lock_exits_if_another_has_taken_it(tmp_path):
