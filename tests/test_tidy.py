@@ -340,8 +340,8 @@ def test_a_pure_module_that_is_gone_is_reported(tmp_path: Path) -> None:
     assert pure_modules_are_pure(Tree(tmp_path)) == ["shardkv.raftlog.log: the rules call it pure, and it is not there"]
 
 
-def test_a_docstring_does_not_make_a_function_long(tmp_path: Path) -> None:
-    contract = '    """' + "Words.\n" * FUNCTION_LINES_MAX + '    """\n'
+def test_docstrings_comments_and_blank_lines_do_not_make_a_function_long(tmp_path: Path) -> None:
+    contract = '    """' + "Words.\n" * FUNCTION_LINES_MAX + '    """\n' + "\n    # Why.\n" * FUNCTION_LINES_MAX
     tree = plant(tmp_path, {"store/a.py": HEAD + f"def f():\n{contract}    return 1\n"})
     assert files_and_functions_are_short(tree) == []
 

@@ -516,7 +516,7 @@ def files_and_functions_are_short(tree: Tree, allowed: dict[str, str] | None = N
         if len(source.lines) > FILE_LINES_MAX:
             long[source.path] = source.found(1, f"{len(source.lines)} lines")
         for name, function in functions(source.syntax):
-            if (length := function_lines(function)) > FUNCTION_LINES_MAX:
+            if (length := function_lines(function, source)) > FUNCTION_LINES_MAX:
                 long[f"{source.path}::{name}"] = source.found(function.lineno, f"{name} has {length} lines")
     wrong = [line for key, line in long.items() if key not in allowed]
     wrong += [f"{key}: allowed to be long, and is not" for key in allowed if key not in long]
@@ -538,13 +538,13 @@ def functions(node: ast.AST, prefix: str = "") -> Iterator[tuple[str, Function]]
         yield from functions(child, name)
 
 
-def function_lines(function: Function) -> int:
-    """Lines of a function, its docstring left out: a long contract is no sign of a bad one."""
-    first = function.body[0]
-    docstring = 0
+def function_lines(function: Function, source: Source) -> int:
+    """Count a function's lines of code. Its docstring, comments and blank lines are free."""
+    numbers = set(range(function.lineno, (function.end_lineno or function.lineno) + 1))
     if ast.get_docstring(function) is not None:
-        docstring = (first.end_lineno or first.lineno) - first.lineno + 1
-    return (function.end_lineno or function.lineno) - function.lineno + 1 - docstring
+        first = function.body[0]
+        numbers -= set(range(first.lineno, (first.end_lineno or first.lineno) + 1))
+    return sum(source.lines[number - 1].strip()[:1] not in ("", "#") for number in numbers)
 
 
 def docstrings_are_there(tree: Tree) -> list[str]:
