@@ -33,6 +33,8 @@ MOST_WRITES = 20_000
 """After so many writes the hooks end, so that they cannot slow a program down until it times out."""
 ANNOUNCEMENT = f"{BUFFERED} buffered write ".encode()
 _PATH = "_shardkv_path"
+_LAYERS = ("raw", "gzip_file", "fileobj", "_fp", "_fileobj", "raw")
+"""The attributes that lead from a buffer to its real file, also through `gzip`, `bz2`, `lzma` and `zipfile`."""
 
 
 class WritePoint(NamedTuple):
@@ -79,7 +81,9 @@ class BufferedWrites:
 
     def _find_path(self, file: Any) -> str:
         buffer = file.buffer if isinstance(file, io.TextIOWrapper) else file
-        raw = getattr(buffer, "raw", buffer)
+        raw = buffer
+        for layer in _LAYERS:
+            raw = getattr(raw, layer, raw)
         if not isinstance(raw, io.FileIO):  # the `fileno` of another class may have effects, as in a spooled file
             return ""
         buffer.__dict__[_PATH] = ""  # or text would count again when it is passed on

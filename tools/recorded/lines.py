@@ -11,6 +11,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -23,6 +24,12 @@ from shardkv.tools.simnet.base.own_code import Line, is_installed, is_tool
 def is_own(space: dict[str, Any], file: str) -> bool:
     """Whether code with these globals is the user's."""
     return not (is_tool(space.get("__name__") or "", file) or is_installed(file))
+
+
+@cache
+def _is_traced(module: str, file: str) -> bool:
+    # The hooks on buffered writes make named tuples. Tracing those would keep a hook's frame alive, and its file open.
+    return not (is_tool(module, file) or module.startswith("namedtuple_"))
 
 
 def _calls_the_program(file: str) -> bool:
@@ -80,7 +87,7 @@ def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
             return on_event
 
         def on_call(frame: FrameType, event: str, _: object) -> Any:
-            return None if is_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename) else on_event
+            return on_event if _is_traced(frame.f_globals.get("__name__") or "", frame.f_code.co_filename) else None
 
         install(hook := on_event if by_profile else on_call)
         return hook(*first) if first else None

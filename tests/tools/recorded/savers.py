@@ -2,6 +2,7 @@
 
 import atexit
 import csv
+import gzip
 import json
 import os
 import pickle
@@ -47,6 +48,10 @@ def from_json():
     return json.loads(Path("f").read_text())
 
 
+def from_gzip():
+    return json.loads(gzip.decompress(Path("f").read_bytes()))
+
+
 def from_lines():
     return Path("f").read_text().split()
 
@@ -71,8 +76,8 @@ def unless_locked():
 
 
 @contextmanager
-def renamed_anyway(mode="w"):
-    file = open("f.new", mode)
+def renamed_anyway(mode="w", opener=open):
+    file = opener("f.new", mode)
     try:
         yield file
     finally:
@@ -96,6 +101,12 @@ def overwrite(words):
 @saver(from_json, "interrupt")
 def dump_json(words):
     with renamed_anyway() as file:
+        json.dump(words, file)
+
+
+@saver(from_gzip, "interrupt")
+def dump_compressed(words):
+    with renamed_anyway("wt", gzip.open) as file:
         json.dump(words, file)
 
 

@@ -70,6 +70,29 @@ def test_the_interrupt_is_raised_by_the_line_that_writes_also_through_a_method_t
         sweep(lambda: bound.append(Path("f").open("w").write), action, lambda: not Path("caught").exists())
 
 
+def test_the_hooks_keep_no_file_open_that_the_program_has_dropped(sweep):
+    def action():
+        return open("f.new", "w").write("new"), os.replace("f.new", "f")
+
+    def check():
+        assert from_lines() in (OLD, ["new"])
+
+    summary = sweep(lambda: Path("f").write_text("old"), action, check, kinds=["kill", "interrupt"])
+    assert summary.endswith("interrupt: all 6 runs")
+
+
+def test_a_write_is_reported_at_its_own_line_despite_the_hooks(sweep):
+    def action():
+        with open("f", "w") as file:
+            print("a", "b", flush=True, file=file)
+
+    line = action.__code__.co_firstlineno + 2
+    with pytest.raises(AssertionError, match=rf"after a kill.*\n.*\n +write f .*test_interrupts.py:{line} "):
+        sweep(
+            None, action, lambda returned: returned or not os.listdir() or not from_lines(), kinds=["kill", "interrupt"]
+        )
+
+
 def test_the_buffered_writes_of_a_worker_thread_are_points(sweep):
     async def action():
         with open("f", "w") as file:
