@@ -157,6 +157,15 @@ def test_a_follower_dates_its_leaders_crash(tmp_path: Path, lines: list[str], si
     assert ("or earlier, if its followers were paused" in crash.text) == (since_ms == 55_000)
 
 
+def test_a_leader_has_outlived_the_start_of_a_peer_that_then_follows_it(tmp_path: Path) -> None:
+    follower = [
+        note(30_000, "start", 2, boot=2),
+        note(40_000, "follow", 2, 0, boot=2),
+        note(50_000, "start", 2, boot=3),
+    ]
+    assert first_crash(tmp_path, [note(10, "leader", 2, 0)], follower).time_ms == NOON_MS + 30_000
+
+
 def test_the_steps_of_an_election_within_one_millisecond_are_in_the_order_of_their_causes(tmp_path: Path) -> None:
     first_crash(
         tmp_path, [note(9, "vote", 2, 1), note(9, "follow", 2, 1)], [note(9, "candidate", 2), note(9, "leader", 2, 1)]
@@ -214,6 +223,7 @@ def test_the_page_follows_a_crash_to_the_end_of_its_recovery(tmp_path: Path) -> 
     table = html(tmp_path, Made(0, LOG, 8, journal=journal).write(tmp_path)).partition("Crashes and recoveries")[2]
     story = "leader of term 2.*server-1-1 leads term 3.*starts.*drops entries 7 to 8.*caught up with peer 1, at entry 9"
     assert re.search(story, table.partition("</table>")[0], re.DOTALL)
+    assert "never committed" not in table.partition("</table>")[0], "one peer's journal cannot know that"
 
 
 def test_what_is_on_the_disk_cannot_be_markup(tmp_path: Path) -> None:

@@ -85,6 +85,8 @@ def check_order(found):
             within = one.kind == "start" or other.kind in ("crash", "stop")
             if one.boot < other.boot or (one.boot == other.boot and within):
                 return True
+        if (one.kind, one.boot) == ("start", 1) and other.text.startswith(f"{one.peer} becomes a voter"):
+            return not any(event.peer == f"{one.peer}.replaced" for event in found)
         if one.kind == "leader" and one.term == other.term:
             is_its_crash = (other.kind, other.peer) == ("crash", one.peer)
             return is_its_crash or other.kind in ("follow", "truncation", "caught-up", "config", "in-force", "members")

@@ -1,7 +1,8 @@
 """Date a crash by everything that the disks of its group know.
 
 A crash writes nothing, so it is an interval. It begins at the peer's last *sign of life*, and ends at its next start. A sign
-of life is a line of its journal, an entry that it has created or stored, or a heartbeat that it has sent or answered.
+of life is a line of its journal, an entry that it has created or stored, a heartbeat that it has sent or answered, or the
+start of a peer that has then followed it.
 
 **The rule**: silence proves no death, since a peer may be paused or cut off. So a lost connection or an election gives only
 a *likely* end of the interval.
@@ -52,11 +53,15 @@ class Evidence:
             self._read_journal(disk)
 
     def _read_journal(self, disk: PeerTrace) -> None:
-        followed = None
+        followed, started_ms = None, 0
         for line in disk.journal:
             name, term, peer, time_ms = line["name"], line["term"], line["peer"], int(line["time_ms"])
-            if name == "follow" and peer is not None:
+            if name == "start":
+                started_ms = time_ms
+            elif name == "follow" and peer is not None:
                 followed = line["boot"], term
+                # The leader's message may have waited in a socket, but no socket is older than its process.
+                self._led_until[term] = max(self._led_until[term], min(started_ms, time_ms))
             elif name == "pre-candidate" and followed == (line["boot"], term):
                 self._given_up[term] = min(self._given_up.get(term, time_ms), time_ms)
             elif name == UNREACHABLE:

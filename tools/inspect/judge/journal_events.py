@@ -108,7 +108,8 @@ def _line_event(trace: PeerTrace, line: Row) -> Event:
     text = _WORDS.get(name, "{name} in term {term}").format_map(line)
     event = Event(time_ms, trace.name, trace.gid, kind, line["term"], text, line["peer"], boot=line["boot"])
     if numbers := numbers_in(name, DROPPED):
-        text = f"drops {_entries(*numbers)} from its log: never committed, and overruled in term {event.term}"
+        # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
+        text = f"drops {_entries(*numbers)} from its log: overruled by the leader of term {event.term}"
         return replace(event, kind="truncation", text=text, index=numbers[0], last_index=numbers[1])
     if numbers := numbers_in(name, CAUGHT_UP):
         text = f"has caught up with peer {event.other}, at entry {numbers[0]}"

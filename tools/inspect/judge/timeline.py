@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, product
 
 from shardkv.ctrler.refusals import cause_in
 from shardkv.places import peer_name
@@ -49,7 +49,7 @@ def events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[E
             found += journals
         else:
             peers = list(group.traces.values())
-            entries = _in_log_order(peers, _log(group, journals), journals)
+            entries = _in_log_order(peers, _log(group, disks, journals), journals)
             found += [*_with_entries(_with_configurations(group, journals), entries), *_clocks(peers)]
         found += _deposed(journals)
     if 0 in groups:
@@ -249,12 +249,13 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
                 yield won[run["term"]][0], behind, run["to_ms"] - led_ms, run["to_ms"], run["term"]
 
 
-def _log(group: GroupHistory, journals: Sequence[Event]) -> Iterator[Event]:
+def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
     """The events in the log entries of a group, each once. They belong to the leader that appended the entry."""
     gid = group.gid
     led = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "leader")}
     followed = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "follow")}
     leaders = followed | led | group.leaders
+    promotions = dict(_promotions(group, disks))
     shown: set[tuple[str, str]] = set()
     before: ConfigRecord | None = None
     entries = [one for one in group.told if not isinstance(one[0], ConfigRecord)]
@@ -268,7 +269,19 @@ def _log(group: GroupHistory, journals: Sequence[Event]) -> Iterator[Event]:
         leader = leaders.get(told.term)
         name = _some_leader(group) if leader is None else peer_name(gid, leader)
         words = found[1] + ("" if isinstance(told, Elected) else _DOUBTS[committed])
-        yield Event(told.time_ms, name, gid, found[0], told.term, words, index=told.index)
+        order_ms = promotions.get((told.term, told.index), 0)
+        yield Event(told.time_ms, name, gid, found[0], told.term, words, index=told.index, order_ms=order_ms)
+
+
+def _promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tuple[tuple[int, int], int]]:
+    """Yield the term and index of each entry that makes a learner a voter, and when that learner was ready for it."""
+    changes = (told for told, committed in group.told if isinstance(told, Members) and committed != "no")
+    for (before, change), disk in product(pairwise(changes), disks):
+        member = [disk.head.peer, disk.head.incarnation]
+        if member in before.learners and member in change.voters:
+            ready = (line for line in disk.journal if line["name"] == "recovered" and line["term"] <= change.term)
+            if line := next(ready, None):
+                yield (change.term, change.index), line["time_ms"]
 
 
 def _in_log_order(group: Sequence[PeerTrace], found: Iterable[Event], journals: Sequence[Event]) -> list[Event]:
@@ -284,7 +297,11 @@ def _in_log_order(group: Sequence[PeerTrace], found: Iterable[Event], journals: 
     elected = _election_times(journals)
     ordered = sorted(found, key=lambda event: (event.term, event.index))
     times = accumulate(
-        (max(event.time_ms, elected.get(event.term, 0)) or begins.get(event.term, 0) for event in ordered), max
+        (
+            max(event.time_ms or event.order_ms, elected.get(event.term, 0)) or begins.get(event.term, 0)
+            for event in ordered
+        ),
+        max,
     )
     return [replace(event, order_ms=time_ms) for event, time_ms in zip(ordered, times, strict=True)]
 

@@ -61,7 +61,7 @@ SIGNS = (
     Kind("pause", "a leader is paused", "sign", BAD, "‖"),
     Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘"),
     Kind("request", "is asked for a change", "sign", sign="?"),
-    Kind("truncation", "drops entries that were never committed", "sign", sign="✂"),
+    Kind("truncation", "drops entries that its leader has overruled", "sign", sign="✂"),
     Kind("caught-up", "has caught up with its leader", "sign", sign="✓"),
     Kind("vote", "votes", "sign", sign="◦"),
     Kind("members", "the members of the group change", "sign", sign="◆"),
