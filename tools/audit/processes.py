@@ -44,6 +44,14 @@ class AuditFile:
                 self._lock = take_lock(self._path)
                 self._read_bytes = os.fstat(self._lock).st_size  # a copied directory brings another test's results
 
+    def renew(self) -> None:
+        """Lock the file again if the test has deleted it, or has replaced the directory by a copy."""
+        if self._lock is not None:
+            with suppress(OSError):  # the start that follows says what is wrong with the directory
+                if not is_locked(self._path):
+                    self.close()
+                    self.open()
+
     def results(self) -> Results:
         """Return what the peers have reported so far."""
         if self._lock is not None:

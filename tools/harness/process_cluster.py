@@ -84,6 +84,8 @@ class ProcessCluster(Cluster):
         self._audit = AuditFile(self._local.folder)
         self._removed_settings: dict[str, PeerSettings] = {}
         self._watchdog: Watchdog | None = None
+        self._ends_with_test = False
+        """Whether a block or a fixture will call `end`. Otherwise the peers may be meant to outlive this process."""
         self._owns_folder = False
         """Whether `up` has succeeded since the last `end`. A directory that it refuses may hold somebody else's peers."""
         self._turn = trio.Lock()
@@ -132,8 +134,9 @@ class ProcessCluster(Cluster):
         Pass `cluster.layout`, the description of the groups and peers that the cluster was created with, as `layout`.
         `limit_s` limits the wait, in seconds.
         """
-        if self._watchdog is None:
+        if self._ends_with_test and self._watchdog is None:
             self._watchdog = Watchdog(self.folder)
+        self._audit.renew()
         report = await self._local.up(layout, limit_s)
         self._owns_folder = True
         return report
@@ -261,6 +264,7 @@ class ProcessCluster(Cluster):
         waiting = self._waiting_traps(name)
         try:
             async with self._turn:
+                self._audit.renew()
                 yield
         except ProcessError as error:
             if any(trap.has_struck() for trap in waiting):
@@ -388,6 +392,7 @@ class ProcessCluster(Cluster):
                 "jumps at once or never: the fixture shardkv_both runs one test on real and on simulated peers"
             )
         self._down_at_end, self._failing = None, {}
+        self._ends_with_test = True
         try:
             if (self.folder / MANIFEST_FILE).exists():  # the peers of a new cluster have nothing to recover yet
                 self._audit.open()

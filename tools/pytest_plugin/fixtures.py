@@ -69,6 +69,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
         folder = tmp_path / f"cluster-{len(made) + 1}"
         cluster = ProcessCluster(folder, **layout) if machine is None else ProcessGroup(folder, machine, **layout)
         made.append(cluster)
+        cluster._ends_with_test = True
         state_of(request.node).notes.append(cluster._report)
         state_of(request.node).audits.append(cluster._audit.results)
         state_of(request.node).remarks.append(cluster._faults.remarks.copy)

@@ -169,7 +169,8 @@ def test_running_and_paused_peers_end_when_pytest_is_killed(tmp_path, folder):
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_script_can_leave_its_cluster_running(folder):
-    script = f"import sys, pathlib, shardkv.testing as t; c = t.ProcessCluster(pathlib.Path(sys.argv[1]), **{ONE})"
-    subprocess.run([sys.executable, "-c", f"{script}; c.run(c.up, c.layout)", folder], check=True)
+@pytest.mark.parametrize("start", ["c.__enter__()", "c.run(c.up, c.layout); os._exit(0)"])  # as multiprocessing ends
+def test_a_script_can_leave_its_cluster_running(folder, start):
+    script = f"import os, sys, pathlib, shardkv.testing as t; c = t.ProcessCluster(pathlib.Path(sys.argv[1]), **{ONE})"
+    subprocess.run([sys.executable, "-c", f"{script}; {start}", folder], check=True)
     assert [trio.run(peer.wait_ended, 0.5) for peer in peers_in(folder)] == [False, False]
