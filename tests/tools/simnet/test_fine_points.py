@@ -1,6 +1,7 @@
 """A sweep's fine points, its kills and pauses, and its end. `real_faults` has a program for each bug that they find."""
 
 import asyncio
+import io
 import ssl
 from contextlib import suppress
 
@@ -156,3 +157,41 @@ def test_without_async(world):
 def test_a_server_can_still_die_of_the_fault_that_ends_the_test(tmp_path) -> None:
     report = suite(tmp_path, DIES_AT_THE_END, "--sim-points", "3:reset", "--tb=line")
     assert "2 failed" in report and "BrokenResourceError" in report
+
+
+def test_a_host_that_outlives_what_the_test_closes_gets_advice_that_works() -> None:
+    async def test(world, kills_first):
+        async def handle(stream):
+            await echo(stream)
+            await trio.lowlevel.checkpoint()
+            if log.closed:
+                raise AssertionError("the log is closed")
+
+        server = world.host("server", trio.serve_tcp, handle, 7)
+        with io.StringIO() as log:
+            with suppress(*NETWORK):
+                stream = await trio.open_tcp_stream("server", 7)
+                await stream.send_all(b"a")
+                await stream.receive_some()
+            if kills_first:
+                server.kill()
+
+    (cause,) = swept(test, False, kinds=["reset"]).causes()
+    assert "The test had already returned" in "\n".join(cause.play.explanation())
+    assert not swept(test, True, kinds=["reset"]).failures
+
+
+def test_a_kill_that_drops_written_data_says_so() -> None:
+    async def test(world):
+        async def greet(stream):
+            await stream.send_all(b"hello")
+            sent.set()
+
+        sent = trio.Event()
+        world.host("server", trio.serve_tcp, greet, 7)
+        with suppress(*NETWORK):
+            stream = await trio.open_tcp_stream("server", 7)
+            assert b"".join([data async for data in stream]) == b"hello" or not sent.is_set()
+
+    failures = swept(test, kinds=["kill"]).failures
+    assert failures and all("is not undone" in "\n".join(play.explanation()) for play, _ in failures)

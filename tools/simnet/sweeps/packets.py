@@ -17,6 +17,7 @@ from shardkv.tools.simnet.sweeps.cancellable import MarkedCalls
 from shardkv.tools.simnet.sweeps.play import ONLY_BY_NAME, PAUSE_S, Play
 
 IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
+UNWRITTEN = "The sweep dropped data that the host had written. What the host did after that write is not undone."
 READ_S = 0.001
 """By this time a program has seen a packet, even on an asyncio loop that wakes up late."""
 
@@ -90,7 +91,7 @@ class PacketPoints:
             when = f"when {part} of {data} has arrived"
             for strikes in (self._breaks_inside, self._stops_sender, self._cancels_reader):
                 if strikes(sender, size, when):
-                    self._play.advice = IN_PARTS
+                    self._play.advice.append(IN_PARTS)
                     return True
         return False
 
@@ -148,6 +149,7 @@ class PacketPoints:
         sender.stall_after(size)
         if kind == "kill":
             sender.drop_stalled_data()
+            self._play.advice.append(UNWRITTEN)
         self._stop(sender.host, kind, afterwards=sender.send_stalled)
         return True
 

@@ -143,7 +143,7 @@ class Play(trio.abc.Instrument):
         """The swept hosts that have had a packet or a lookup. The point itself belongs to only one of two such hosts."""
         self.fault = ""
         """What has happened at its point, for people, unless that was a power cut."""
-        self.advice = ""
+        self.advice: list[str] = []
         """What a reader should know about that fault, if the run fails."""
         self.gaps: set[str] = set()
         """What a sweep of this test does not try."""
@@ -344,8 +344,7 @@ class Play(trio.abc.Instrument):
         """Its fault, and its power cuts with the file calls before each."""
         if self.fault:
             yield self.fault
-        if self.advice:
-            yield self.advice
+        yield from self.advice
         for crash in self.crashes:
             yield f"{crash.title}. Its file calls until then:{'' if crash.calls else ' none'}"
             yield from (f"  {line}" for line in crash.calls)
