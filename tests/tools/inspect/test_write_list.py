@@ -348,3 +348,24 @@ def test_a_running_peer_lists_its_writes_over_the_network(tmp_path) -> None:
     *runs, end = map(json.loads, out.splitlines())
     assert totals(runs) == [30, 0, 20]
     assert "other groups" in end["limits"][-1] and " DIR " in runs[-1]["command"]
+
+
+def test_the_history_of_a_key_names_a_fork_whose_other_side_has_compacted_a_write_to_it(tmp_path: Path) -> None:
+    def side(key: str, *, compacts: bool) -> Path:
+        async def story(world, cluster) -> None:
+            kv = cluster.client()
+            await kv.put("order", b"paid")
+            await kv.put(key, b"lost")
+            await trio.sleep(3)
+            for peer in cluster.group(2).peers.values() if compacts else ():
+                peer.node.compact_to(peer.node.status().last.index, False)
+            await trio.sleep(3)
+            for number in range(10):
+                await kv.put(f"k{number}", key.encode())
+
+        return played(tmp_path / key, story, replicas=2)
+
+    ours, theirs = side("other", compacts=False), side("order", compacts=True)
+    shutil.rmtree(ours / "server-2-1")
+    shutil.copytree(theirs / "server-2-1", ours / "server-2-1", ignore=shutil.ignore_patterns("past"))
+    assert "have committed different" in text(ours, "order")

@@ -111,7 +111,9 @@ def _of_cluster(
         answer.limits += _groups_lacking(known, groups, owner.head["shard"])
         answer.limits += _name_recoveries(known, operations, owner.head["shard"])
         answer.writes = RunList()
-        if errors or damaged or _may_be_in_a_mass_write(operations, histories):  # damage may hide a batch
+        # Damage may hide a batch, and the other side of a fork may have compacted a write. The list's limits name both.
+        is_forked = any(any(history.diverged()) for history in histories if history.gid in had)
+        if errors or damaged or is_forked or _may_be_in_a_mass_write(operations, histories):
             of_runs = part_of(progress, 1, 2)
             answer.writes = runs_of_peers(heads, known, question.shards, key=question.key, progress=of_runs)
     return answer
