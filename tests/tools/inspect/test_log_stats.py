@@ -96,3 +96,10 @@ def test_a_full_tally_stays_small_and_within_its_error(monkeypatch, seed: int) -
     counted = {name: size for name, _, size in sums(tally.table(str, None))}
     assert len(counted) <= 50 and 0 < tally.error <= truth.total() / 25
     assert all(0 <= size - counted.get(name, 0) <= tally.error for name, size in truth.items())
+
+
+def test_both_sides_of_a_fork_count_and_it_is_named(tmp_path: Path) -> None:
+    for peer, put in enumerate(PUTS[:2]):
+        Made(peer, [command(2, 2, put)], 2).write(tmp_path)
+    with in_this_process():
+        assert "the logs fork, and all sides count: 2 of the entries" in run("log", tmp_path, "--stats")[1]

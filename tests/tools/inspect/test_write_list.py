@@ -350,22 +350,34 @@ def test_a_running_peer_lists_its_writes_over_the_network(tmp_path) -> None:
     assert "other groups" in end["limits"][-1] and " DIR " in runs[-1]["command"]
 
 
+def side_of_a_fork(folder: Path, key: str, *, compacts: bool, later_puts: int) -> Path:
+    """Put "order", which is in group 2, and then the key."""
+
+    async def story(world, cluster) -> None:
+        kv = cluster.client()
+        await kv.put("order", b"paid")
+        await kv.put(key, b"lost")
+        await trio.sleep(3)
+        for peer in cluster.group(2).peers.values() if compacts else ():
+            peer.node.compact_to(peer.node.status().last.index, False)
+        await trio.sleep(3)
+        for number in range(later_puts):
+            await kv.put(f"k{number}", key.encode())
+
+    return played(folder / key, story, replicas=2)
+
+
 def test_the_history_of_a_key_names_a_fork_whose_other_side_has_compacted_a_write_to_it(tmp_path: Path) -> None:
-    def side(key: str, *, compacts: bool) -> Path:
-        async def story(world, cluster) -> None:
-            kv = cluster.client()
-            await kv.put("order", b"paid")
-            await kv.put(key, b"lost")
-            await trio.sleep(3)
-            for peer in cluster.group(2).peers.values() if compacts else ():
-                peer.node.compact_to(peer.node.status().last.index, False)
-            await trio.sleep(3)
-            for number in range(10):
-                await kv.put(f"k{number}", key.encode())
-
-        return played(tmp_path / key, story, replicas=2)
-
-    ours, theirs = side("other", compacts=False), side("order", compacts=True)
+    ours = side_of_a_fork(tmp_path, "other", compacts=False, later_puts=10)
+    theirs = side_of_a_fork(tmp_path, "order", compacts=True, later_puts=10)
     shutil.rmtree(ours / "server-2-1")
     shutil.copytree(theirs / "server-2-1", ours / "server-2-1", ignore=shutil.ignore_patterns("past"))
     assert "have committed different" in text(ours, "order")
+
+
+def test_the_history_of_a_key_has_both_sides_of_a_fork_in_the_recent_past(tmp_path: Path) -> None:
+    neighbour = next(key for key in map(str, range(99)) if shard_of(key.encode(), 4) == shard_of(b"order", 4))
+    ours, theirs = (side_of_a_fork(tmp_path, key, compacts=True, later_puts=0) for key in (neighbour, "order"))
+    shutil.rmtree(ours / "server-2-1")
+    shutil.copytree(theirs / "server-2-1", ours / "server-2-1")
+    assert "put order = lost" in text(ours, "order")
