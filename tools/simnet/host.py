@@ -19,6 +19,7 @@ from shardkv.tools.simnet.disk.model import SWEPT_VERSIONS, VERSIONS
 from shardkv.tools.simnet.files.folder import Folder
 from shardkv.tools.simnet.files.host_files import HostFiles
 from shardkv.tools.simnet.net.ports import Claim, Ports
+from shardkv.tools.simnet.sweeps.late_errors import run_excusing_late_errors
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.asyncio.process import Process
@@ -119,10 +120,16 @@ class Host:
         self._system.has_programs = True
         if self._nursery is not None:
             self._watch(self._programs[-1])
-            self._system.in_context(self._nursery.start_soon, self._on_backend(partial(program, *args)))
+            self._system.in_context(self._start_program, self._nursery, self._programs[-1])
 
-    def _on_backend(self, program: AsyncFn) -> AsyncFn:
-        return program if self._process is None else partial(self._process.run_or_fail, program)
+    def _start_program(self, nursery: trio.Nursery, program: AsyncFn) -> None:
+        run, play = program, self._world._sweep
+        if play is not None and play.cuts:
+            run = partial(run_excusing_late_errors, play, self.name, program)
+        if self._process is None:
+            nursery.start_soon(run, name=program)
+        else:
+            nursery.start_soon(self._process.run_or_fail, run)
 
     def _watch(self, program: partial[Any]) -> None:
         self._has_run = True
@@ -201,7 +208,7 @@ class Host:
             self._system.doubts.modules.restart()
             for program in self._programs:
                 self._watch(program)
-                nursery.start_soon(self._on_backend(program))
+                self._start_program(nursery, program)
             ready.set()
             try:
                 await (trio.sleep_forever() if self._process is None else self._process.live(nursery))

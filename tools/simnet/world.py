@@ -58,9 +58,6 @@ MOST_TURNS = 1_000_000
 """After so many turns of tasks in one moment, a world is ended."""
 REACTION_ROUNDS = 1000
 """How many turns each task gets to react to a sweep's fault when the test has ended. A task that polls never rests."""
-AFTER_THE_TEST = (
-    "The test had already returned. If it closes something that a host still uses, call `host.kill()` first."
-)
 COLLECT_EVERY = 5000
 """After so many events garbage is collected, and at no other time."""
 ALL_EVERY = 10 * COLLECT_EVERY
@@ -382,12 +379,11 @@ class World:
 
         Both sides learn of a reset at once. If the test ends then, a cancellation would replace the server's exception."""
         if self._sweep is not None and self._sweep.fault and not self._has_reacted:
-            self._has_reacted = True
+            self._has_reacted = self._sweep.hosts_are_reacting = True
             try:
                 await self._clock.let_others_run(REACTION_ROUNDS)
-            except trio.Cancelled:  # a program has failed
-                self._sweep.advice.append(AFTER_THE_TEST)
-                raise
+            finally:
+                self._sweep.hosts_are_reacting = False
 
     def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Start a task of the world; if it does not run yet, as soon as it does."""

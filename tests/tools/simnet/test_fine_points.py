@@ -159,26 +159,63 @@ def test_a_server_can_still_die_of_the_fault_that_ends_the_test(tmp_path) -> Non
     assert "2 failed" in report and "BrokenResourceError" in report
 
 
-def test_a_host_that_outlives_what_the_test_closes_gets_advice_that_works() -> None:
-    async def test(world, kills_first):
+async def ask_once():
+    with suppress(*NETWORK):
+        stream = await trio.open_tcp_stream("server", 7)
+        await stream.send_all(b"a")
+        await stream.receive_some()
+
+
+@pytest.mark.parametrize("error", [ValueError, trio.BrokenResourceError], ids=["file", "channel"])
+def test_a_host_that_meets_what_the_test_has_closed_is_only_a_remark(error) -> None:
+    async def test(world, waits):
         async def handle(stream):
-            await echo(stream)
-            await trio.lowlevel.checkpoint()
-            if log.closed:
-                raise AssertionError("the log is closed")
+            try:
+                async for data in stream:
+                    await stream.send_all(data)
+            except trio.BrokenResourceError:  # it becomes the `__context__`
+                await trio.lowlevel.checkpoint()
+                log.write("lost")
+                await sender.send("lost")
 
-        server = world.host("server", trio.serve_tcp, handle, 7)
-        with io.StringIO() as log:
-            with suppress(*NETWORK):
-                stream = await trio.open_tcp_stream("server", 7)
-                await stream.send_all(b"a")
-                await stream.receive_some()
-            if kills_first:
-                server.kill()
+        log, (sender, receiver) = io.StringIO(), trio.open_memory_channel(1)
+        world.host("server", trio.serve_tcp, handle, 7)
+        with log if error is ValueError else receiver:
+            await ask_once()
+        if waits:
+            await trio.sleep(0.1)
 
-    (cause,) = swept(test, False, kinds=["reset"]).causes()
-    assert "The test had already returned" in "\n".join(cause.play.explanation())
-    assert not swept(test, True, kinds=["reset"]).failures
+    sweep = swept(test, False, kinds=["reset"])
+    assert not sweep.failures
+    assert sweep.summary().count(f"server raised {error.__name__}") == 1
+    with pytest.raises(error):
+        swept(test, True, kinds=["reset"])
+
+
+def test_an_asyncio_host_fails_after_the_test_only_of_a_network_error() -> None:
+    async def test(world, names_the_cause):
+        async def serve():
+            accepted = asyncio.Queue()
+            await asyncio.start_server(lambda *pair: accepted.put_nowait(pair), "0.0.0.0", 7)
+            reader, writer = await accepted.get()
+            try:
+                while data := await reader.read(1):
+                    writer.write(data)
+            except ConnectionError as error:
+                await asyncio.get_running_loop().run_on_trio(returned.wait)
+                raise ValueError("late") from (error if names_the_cause else None)
+            finally:
+                writer.close()
+
+        returned = trio.Event()
+        world.host("server", serve, backend="asyncio")
+        await trio.sleep(0.1)
+        await ask_once()
+        returned.set()
+
+    assert "server raised ValueError('late')" in swept(test, False, kinds=["reset"]).summary()
+    with pytest.raises(ValueError, match="late"):
+        swept(test, True, kinds=["reset"])
 
 
 def test_a_kill_that_drops_written_data_says_so() -> None:

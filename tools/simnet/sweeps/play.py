@@ -145,6 +145,10 @@ class Play(trio.abc.Instrument):
         """What has happened at its point, for people, unless that was a power cut."""
         self.advice: list[str] = []
         """What a reader should know about that fault, if the run fails."""
+        self.hosts_are_reacting = False
+        """The test has returned, and the hosts finish what the fault has begun."""
+        self.late_remark = ""
+        """Names the first exception of that time that did not fail the run."""
         self.gaps: set[str] = set()
         """What a sweep of this test does not try."""
         self.paused = False

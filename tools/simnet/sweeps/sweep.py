@@ -169,6 +169,7 @@ class Sweep:
     _failed_points: int = 0
     _stopped: bool = False
     _outlasts_a_pause: bool = False
+    _has_late_remark: bool = False
 
     def run(self, play: Callable[[Play], Ending]) -> None:
         """`play` runs the test in a new world, to which it attaches its argument."""
@@ -253,6 +254,9 @@ class Sweep:
         else:
             self._states += not point.repeats and not ending.skipped
         self.gaps |= this.gaps
+        if this.late_remark and not self._has_late_remark:
+            self._has_late_remark = True
+            self.remarks.append(this.late_remark)
         point.tried.append(this.cuts[-1].loss)
         point.skipped |= ending.skipped
         point.loses_later |= this.loses_later
