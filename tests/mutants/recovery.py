@@ -1,6 +1,6 @@
 """Plant bugs of recovery one at a time, and count those that a test in docs/examples/recovery finds.
 
-    python -m tests.mutants.recovery [--bugs FILE] [--test life|restarts] [--half sim|real] [NAME ...]
+    python -m tests.mutants.recovery [--bugs FILE] [--test life|restarts] [--half sim|real] [--no-sweep] [NAME ...]
 
 FILE defines a list `BUGS`, as recovery_bugs.py does. No source file is changed. The exit code is 1 if a bug survives.
 """
@@ -70,6 +70,7 @@ def main() -> int:
     parser.add_argument("--bugs", default=str(Path(__file__).with_name("recovery_bugs.py")), metavar="FILE")
     parser.add_argument("--test", choices=("life", "restarts"), default="life")
     parser.add_argument("--half", choices=("sim", "real"), default="sim")
+    parser.add_argument("--no-sweep", action="store_true", help="run the life once: a survivor takes only seconds")
     parser.add_argument("--check", action="store_true", help="only check that the bugs can be planted")
     given = parser.parse_args()
     try:
@@ -84,8 +85,9 @@ def main() -> int:
     test, found = EXAMPLES / f"test_{given.test}.py", 0
     if failure := failure_with(Mutant("none", "", ()), test, given.half, "--sim-points=none"):
         parser.error(f"the test fails without a bug: {failure}")
+    options = ["--sim-points=none"] if given.no_sweep else []
     for bug in bugs:
-        failure = failure_with(bug, test, given.half)
+        failure = failure_with(bug, test, given.half, *options)
         found += bool(failure)
         print(
             f"{'found' if failure else 'SURVIVED'} {bug.described()}",

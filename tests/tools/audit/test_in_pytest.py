@@ -6,8 +6,8 @@ from fnmatch import fnmatchcase
 import pytest
 
 from shardkv.tools.harness.crash_points import points
-from tests.mutants.recovery import EXAMPLES, failure_with
-from tests.mutants.recovery_bugs import BUGS
+from tests.mutants.recovery import EXAMPLES, check_fits, failure_with
+from tests.mutants.recovery_bugs import LIFE_BUGS, RESTART_BUGS
 from tests.support.inner_pytest import suite
 
 pytestmark = pytest.mark.slow
@@ -52,7 +52,7 @@ def test_the_summary_counts_what_was_audited_and_what_was_not(tmp_path, half):
 
 def cases():
     """On real peers, CI plants only the bug that shows whenever the crash comes."""
-    for bug in BUGS:
+    for bug in RESTART_BUGS:
         yield pytest.param(bug, "sim", id=f"{bug.name}-sim")
         campaign = [] if bug.name == "vote" else [pytest.mark.long, pytest.mark.system]
         yield pytest.param(bug, "real", id=f"{bug.name}-real", marks=[pytest.mark.process, *campaign])
@@ -69,6 +69,12 @@ def test_a_few_restarts_under_a_workload_find_the_bug(bug, half):
         "resume": "a change of the configuration has not ended",
     }
     assert words[bug.name] in failure_with(bug, EXAMPLES / "test_restarts.py", half)
+
+
+@pytest.mark.pure
+def test_the_bugs_for_the_life_still_fit_the_source():
+    for bug in LIFE_BUGS:
+        check_fits(bug)
 
 
 @pytest.mark.process
