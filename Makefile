@@ -111,10 +111,10 @@ test-processes: setup ## Of the tests that `make test` leaves out, run those wit
 	$(PY) -m pytest -m "process and $(OTHER_TESTS)" -n 2 --dist loadfile $(ARGS)
 
 test-virtual: setup ## Of the same tests, run those that wait only in virtual time
-	$(PY) -m pytest -m "virtual and not process and $(OTHER_TESTS)" -n 2 --dist worksteal $(ARGS)
+	$(PY) -m pytest -m "virtual and not system and not process and $(OTHER_TESTS)" -n 2 --dist worksteal $(ARGS)
 
 test-rest: setup ## Run all tests that those three leave out, except the `long` ones
-	$(PY) -m pytest -m "not virtual and not process and $(OTHER_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+	$(PY) -m pytest -m "(system or not virtual) and not process and $(OTHER_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 test-slow: setup ## Run the tests that take too long for `make test`
 	$(PY) -m pytest -m "slow and not system and not scenario" -n $(WORKERS) --dist loadgroup $(ARGS)

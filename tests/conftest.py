@@ -78,35 +78,6 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
 
 
-VIRTUAL_FOLDERS = ("crashes", "ctrler", "explore", "mutants", "scenarios", "tools/checker", "tools/sim", "tools/swarm")
-VIRTUAL_FILES = {
-    "fuzz": "fuzz",
-    "raftlog": "comparing core_random healing_groups limited_peers repeats snapshots",
-    "shardkv/client": "watching",
-    "shardkv/machine": "expiry transactions",
-    "shardkv/peer": "lock_queues",
-    "store": "lmdb_metas models",
-    "tools/chaos": "load",
-    "tools/inspect": "lost operated true_timeline window window_after_join",
-    "tools/stories": "stories",
-    "tools/simnet": "any_order asyncio_libraries disk_states files_like_linux mistakes overlaps own_peers slow_links",
-}
-VIRTUAL = (
-    *(f"tests/{folder}/" for folder in VIRTUAL_FOLDERS),
-    *(f"tests/{folder}/test_{name}.py" for folder, names in VIRTUAL_FILES.items() for name in names.split()),
-)
-"""Tests that wait only in virtual time, unless they are marked `process` or `system`."""
-
-REAL_STARTS = (
-    *("tests/releases/", "tests/test_readme.py", "tests/test_ordinary_day.py", "tests/test_other_systems.py"),
-    *(f"tests/tools/test_{name}.py" for name in ("wheel", "rolling_upgrade", "pasted_commands")),
-    *(f"tests/tools/cli/test_{name}.py" for name in ("cli", "rules", "secrets", "start")),
-    "tests/tools/bench/test_recovery.py",
-    "tests/tools/cluster/test_members.py::test_the_commands_can_be_killed",
-    "tests/tools/cluster/test_processes.py::test_an_interrupted_demo",
-)
-"""Tests of the start, the command line or the process itself. They get the marker `real_starts`."""
-
 SLOW_FIXTURES = {"installed", "used_disks", "shardkv_both"}
 """Each takes seconds to build, so the tests that use one are `slow`."""
 
@@ -121,13 +92,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         fixtures = getattr(item, "fixturenames", ())
         if SLOW_FIXTURES.intersection(fixtures):
             item.add_marker(pytest.mark.slow)
-        if item.nodeid.startswith(REAL_STARTS):
-            item.add_marker(pytest.mark.real_starts)
         if "used_disks" in fixtures or half_of(item).kind == "real":
             item.add_marker(pytest.mark.process)
-        if item.nodeid.startswith(VIRTUAL) and not any(map(item.get_closest_marker, ("process", "system"))):
-            assert "cluster_directory" not in fixtures, f"{item.nodeid} starts real peers, so it cannot be in VIRTUAL"
-            item.add_marker(pytest.mark.virtual)
+        if item.get_closest_marker("virtual") and not any(map(item.get_closest_marker, ("process", "system"))):
+            assert "cluster_directory" not in fixtures, f"{item.nodeid} starts real peers, so it cannot be `virtual`"
         if item.get_closest_marker("mostly_slow"):
             test = item.nodeid.partition("[")[0]
             if test in seen:

@@ -14,6 +14,8 @@ import trio
 
 import shardkv
 
+pytestmark = pytest.mark.real_starts
+
 VALUE_BYTES = 10_000
 KEYS = [b"data/%d/%04d" % (part, number) for part in range(10) for number in range(2000)]
 MISTAKE = "data/3/"

@@ -8,6 +8,8 @@ import pytest
 from shardkv.tools.cli.main import NEED_LINUX
 from tests.support.pages import ROOT, Shell
 
+pytestmark = pytest.mark.real_starts
+
 USE = """
 def use(kv):
     with kv, kv.lock("lock", ttl=30):

@@ -14,6 +14,8 @@ from tests.measure import demo_picture
 from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, not_printed, typed
 from tests.tools.installed import copy_without_links
 
+pytestmark = pytest.mark.real_starts
+
 NOTE = ROOT / "docs/examples/note/test_note.py"
 
 

@@ -13,6 +13,8 @@ from tests.crashes.bugs import BUGS
 from tests.crashes.play import Play, Restart
 from tests.support.pages import ROOT
 
+pytestmark = pytest.mark.virtual
+
 
 def crashes(*words: str, code: int = 0) -> str:
     """In a process of its own: it forks, and may plant a bug."""

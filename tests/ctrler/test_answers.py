@@ -15,6 +15,8 @@ from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.support.reconfiguration import Operator
 
+pytestmark = pytest.mark.virtual
+
 REQUEST = b"r" * 16
 
 

@@ -16,6 +16,8 @@ from shardkv.protocol import Keep, decode_command
 from shardkv.tools.sim.cluster import SimCluster
 from tests.support.reconfiguration import outcome_of, serves_all, serving, stops_at, with_two_groups
 
+pytestmark = pytest.mark.virtual
+
 REQUEST = b"join-2"
 
 

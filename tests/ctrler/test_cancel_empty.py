@@ -16,6 +16,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
 from tests.support.reconfiguration import outcome_of, stops_at
 
+pytestmark = pytest.mark.virtual
+
 SHARDS = 6 * MOVES_AT_ONCE
 
 

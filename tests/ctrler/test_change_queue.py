@@ -5,6 +5,8 @@ import pytest
 from shardkv.ctrler.change_queue import QUEUE_MAX, REPEATS_MAX, WANTED_S, Added, ChangeQueue, QueueFull
 from shardkv.ctrler.request_types import Init, Join, MoveShard, Recover, RecoveryOrder
 
+pytestmark = pytest.mark.virtual
+
 NEW, REPEAT = Added(is_new=True, displaced=None), Added(is_new=False, displaced=None)
 
 

@@ -14,6 +14,8 @@ from shardkv.errors import Maybe, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.machine import NotLeader, NotTaken, ReplicatedStateMachine, Unknown
 
+pytestmark = pytest.mark.virtual
+
 
 class Full:
     """A group whose reads are refused three times."""

@@ -18,6 +18,8 @@ from shardkv.raftlog.window import FIRST_PAGE_BYTES
 from shardkv.shard_copy import EMPTY_SUMMARY
 from tests.ctrler.fakes import at, on_fakes
 
+pytestmark = pytest.mark.virtual
+
 ROW = 900
 
 

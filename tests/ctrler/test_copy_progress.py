@@ -27,6 +27,8 @@ from shardkv.raftlog.features import LIVE_MOVES
 from shardkv.replies import ShardPage, ShardStatus
 from shardkv.shard_copy import EMPTY_SUMMARY, live_position
 
+pytestmark = pytest.mark.virtual
+
 PAGE, SMALL, LARGE = 100, 10, 101
 HALF, END = b"\0m", b"\0z"
 LIVE = live_position(HALF, 1)

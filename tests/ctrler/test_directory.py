@@ -14,6 +14,8 @@ from shardkv.protocol import DeleteShard, Identify, InstallChunk, Method, encode
 from shardkv.raftlog import features
 from tests.ctrler.fakes import at, lost, on_fakes, peers
 
+pytestmark = pytest.mark.virtual
+
 PROBE = encode_command(InstallChunk(0, 1, b"", b""))
 
 

@@ -34,6 +34,8 @@ from shardkv.replies import Holding, Holdings
 from shardkv.shard_copy import EMPTY_SUMMARY, first_count
 from tests.ctrler.fakes import at, on_fakes, peers, silence
 
+pytestmark = pytest.mark.virtual
+
 NO = error(Code.REFUSED, "no")
 
 

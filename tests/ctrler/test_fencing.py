@@ -26,6 +26,8 @@ from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
 from shardkv.tools.swarm.twins import start_twin
 from tests.support.recovery import IN, disk_of, recover, with_keys
 
+pytestmark = pytest.mark.virtual
+
 
 def after_the_return(body):
     """Group 2 was given up, and group 1 has its keys. `body` gets the old cluster, which runs again, and the new one."""

@@ -9,6 +9,8 @@ from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused, Unavailable
 from shardkv.replies import ShardStatus
 
+pytestmark = pytest.mark.virtual
+
 FIRST = ShardConfig(1, (1, 1), {1: ("a",)})
 
 

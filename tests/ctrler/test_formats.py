@@ -14,6 +14,8 @@ from shardkv.ctrler.first_change import unpack_restoring
 from shardkv.errors import Maybe, Refused
 from shardkv.raftlog.codec import CodecError, dumps
 
+pytestmark = pytest.mark.virtual
+
 NAME = "n" * MAX_NAME_BYTES
 MOST = [str(number) for number in range(MAX_SERVERS)]
 CONFIG = ShardConfig.initial(1).to_json()

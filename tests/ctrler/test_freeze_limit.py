@@ -11,6 +11,8 @@ from shardkv.raftlog import features
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
 
+pytestmark = pytest.mark.virtual
+
 SHARDS = 8
 
 

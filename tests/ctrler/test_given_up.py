@@ -16,6 +16,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.ctrler.changes import change_config_to
 
+pytestmark = pytest.mark.virtual
+
 REQUEST = b"leave-all"
 KEYS = [b"k%d" % number for number in range(40)]
 

@@ -28,6 +28,8 @@ from shardkv.tools.swarm.twins import start_twin, twin_is_refused
 from tests.shardkv.boxes import Box, install_empty
 from tests.support.recovery import IN, KEYS, lose_controllers_while, state_of, with_keys
 
+pytestmark = pytest.mark.virtual
+
 
 def in_a_cluster(body):
     async def whole(world):

@@ -13,6 +13,8 @@ from shardkv.errors import Refused
 from shardkv.tools.sim.cluster import SimCluster
 from tests.support.reconfiguration import KEYS, outcome_of, serves_all, serving, stops_at, with_two_groups
 
+pytestmark = pytest.mark.virtual
+
 
 async def cancelled(controller: Controller, change: Awaitable[int], how: Cancel = Cancel.YES) -> None:
     """Begin the change, and cancel it after 5 s."""

@@ -24,6 +24,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.ledger import RIGHT_VALUE, Ledger, WatchedMachine
 
+pytestmark = pytest.mark.virtual
+
 
 class Scene:
     """One shard at group 1. `before_page(number)` runs before each page that is copied while it is served."""

@@ -15,6 +15,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 NEAR = NetConditions(delay_s=(0.0001, 0.0003))
 LOSSY = NetConditions(delay_s=(0.0001, 0.026), request_loss=0.1, reply_loss=0.1, silent=True)
 WATCH_S = 8.0

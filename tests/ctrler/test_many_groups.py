@@ -19,6 +19,8 @@ from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import simulate
 from tests.measure import many_groups
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [many_groups.changes, many_groups.status])

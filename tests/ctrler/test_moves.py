@@ -24,6 +24,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 
 class Alone:
     """No other controller, and nobody cancels."""

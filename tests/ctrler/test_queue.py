@@ -24,6 +24,8 @@ from shardkv.raftlog.types import LEVEL
 from tests.ctrler.fakes import on_fakes, peers
 from tests.ctrler.served import Request, blocked, started
 
+pytestmark = pytest.mark.virtual
+
 ELSEWHERE = error(Code.NOT_LEADER, 1, None)
 NO = error(Code.REFUSED, "no")
 

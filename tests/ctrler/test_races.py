@@ -16,6 +16,8 @@ from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep
 from shardkv.raftlog.net.access import Role
 from tests.ctrler.fakes import at, lost, on_fakes, silence
 
+pytestmark = pytest.mark.virtual
+
 # --- the post --------------------------------------------------------------------------------------------------------
 
 

@@ -29,6 +29,8 @@ from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
 from tests.support.recovery import KEYS, SHARDS, has_all_keys, lose_controllers_while, standing_of, state_of
 
+pytestmark = pytest.mark.virtual
+
 
 def serving(num, brought_by=None):
     return Holding(State.SERVING, num, brought_by or num, None, 0)

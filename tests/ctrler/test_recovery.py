@@ -38,6 +38,8 @@ from tests.support.recovery import (
     with_keys,
 )
 
+pytestmark = pytest.mark.virtual
+
 
 def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():
     async def body(cluster, stack):

@@ -23,6 +23,8 @@ from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
 from tests.support.recovery import IN, KEYS, disk_of, recover, with_keys
 
+pytestmark = pytest.mark.virtual
+
 STAGES = "retired", "posted", "half copied", "done"
 OLD, NEW = [KEYS[IN[1]], KEYS[IN[3]]], [b"new", b"new"]
 

@@ -23,6 +23,8 @@ from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import NetConditions, SimRequest
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 
 def test_a_waiting_request_is_dropped_or_cancelled_and_can_be_asked_about() -> None:
     async def body(world: SimWorld) -> None:

@@ -9,6 +9,8 @@ from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
 from tests.ctrler.fakes import on_fakes
 
+pytestmark = pytest.mark.virtual
+
 
 async def cancelled_beside_a_stand_in(rig):
     """Freeze shard 0 at group 1, and let a stand-in get the cancel. Return the controller and the real disks."""

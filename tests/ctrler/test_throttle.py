@@ -12,6 +12,8 @@ from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.world import simulate
 
+pytestmark = pytest.mark.virtual
+
 KEYS = {shard: [key for n in range(200) if shard_of(key := b"k%d" % n, 3) == shard][:40] for shard in range(3)}
 
 

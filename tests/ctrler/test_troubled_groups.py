@@ -21,6 +21,8 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.shard_copy import EMPTY_SUMMARY, encode_entries
 from tests.ctrler.fakes import at, on_fakes, silence
 
+pytestmark = pytest.mark.virtual
+
 NO = error(Code.REFUSED, "no")
 
 

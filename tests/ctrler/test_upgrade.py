@@ -15,6 +15,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimPeer
 from shardkv.tools.sim.world import simulate
 
+pytestmark = pytest.mark.virtual
+
 
 async def old_cluster(world):
     """Groups 1 and 2 have two shards each, and group 3 waits."""

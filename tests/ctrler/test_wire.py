@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+import pytest
 import trio
 
 from shardkv.ctrler import api
@@ -20,6 +21,8 @@ from shardkv.raftlog.net.access import Role, Token
 from shardkv.shard_copy import EMPTY_SUMMARY
 from tests.ctrler.fakes import at, on_fakes, peers
 from tests.ctrler.served import started
+
+pytestmark = pytest.mark.virtual
 
 PINNED = Path(__file__).with_name("wire.txt")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from shardkv.ctrler.config_store import ConfigStore, config_key
@@ -9,6 +10,8 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate
+
+pytestmark = pytest.mark.virtual
 
 
 class DiesBeforeTheEnd:

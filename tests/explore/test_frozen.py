@@ -13,7 +13,7 @@ from tests.explore.disk import new_disk
 from tests.explore.frozen import NotModelled, freeze, thaw
 from tests.explore.peer import FIRST, Node, config_with, peer_of
 
-pytestmark = pytest.mark.pure
+pytestmark = [pytest.mark.pure, pytest.mark.virtual]
 
 
 def leader():

@@ -15,7 +15,7 @@ from tests.support.campaigns import CAMPAIGN
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 
-pytestmark = [pytest.mark.pure, pytest.mark.slow]
+pytestmark = [pytest.mark.pure, pytest.mark.slow, pytest.mark.virtual]
 
 
 def search(arguments):

@@ -15,6 +15,8 @@ from tests.fuzz import odd_values
 from tests.fuzz.targets import FINDINGS, NEXT, RECORDS, TARGETS, check
 from tests.support.pages import ROOT
 
+pytestmark = pytest.mark.virtual
+
 EXAMPLES = {name: [*target.examples, *FINDINGS.get(name, [])] for name, target in TARGETS.items()}
 
 

@@ -18,6 +18,8 @@ from tests.mutants.hunt import Hunt, fault_free, hunt
 from tests.mutants.planting import Edit, Mutant, NotPlanted, changed, plant
 from tests.powercut.planted import STORE as POWERCUT_STORE
 
+pytestmark = pytest.mark.virtual
+
 CHECKOUT = Path(__file__).resolve().parents[2]
 
 

@@ -15,6 +15,8 @@ from shardkv.store.records import u16
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 AT = LogId(2, 256)
 
 

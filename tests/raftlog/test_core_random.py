@@ -17,6 +17,8 @@ from shardkv.raftlog.types import Membership
 from tests.raftlog.core_peer import Chance
 from tests.raftlog.core_world import Chaos, World
 
+pytestmark = pytest.mark.virtual
+
 SHAPES = ((1, 0), (2, 0), (3, 0), (3, 1), (5, 0), (3, 0), (4, 0))
 
 

@@ -23,6 +23,8 @@ from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.support.raft_groups import SMALL, client, disk, put_some, whole
 
+pytestmark = pytest.mark.virtual
+
 
 def run(body: Callable[[SimWorld, SimGroup, Client], Awaitable[None]], limits: NodeLimits | None = None) -> Watch:
     """A group of three with everything watched."""

@@ -14,6 +14,8 @@ from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import simulate
 from tests.support.raft_groups import client
 
+pytestmark = pytest.mark.virtual
+
 SMALL = NodeLimits(flush_bytes=20_000, pending_bytes=60_000)
 SLOW = DiskConditions(commit_s=(20.0, 20.0))
 

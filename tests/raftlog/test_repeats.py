@@ -12,6 +12,8 @@ from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.slow
 def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:

@@ -31,6 +31,8 @@ from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.raftlog.script_runner import Script
 
+pytestmark = pytest.mark.virtual
+
 LIMITS = NodeLimits(log_bytes=200_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05, snapshot_patience_s=1.0)
 
 

@@ -14,6 +14,8 @@ from shardkv.tools.inspect.read.state import overlaid
 from tests.releases.stored import HERE, call, expected, unpack, use
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.real_starts
+
 SOURCE, TARGET = "moving/server-1-0", "moving/server-2-0"
 
 

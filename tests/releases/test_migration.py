@@ -35,6 +35,8 @@ from shardkv.tools.migration.old_rules import OldMachine, old_shard_of
 from shardkv.tools.serve import serve
 from tests.releases.stored import FIRST, HERE, call, expected, on_disk, unpack
 
+pytestmark = pytest.mark.real_starts
+
 MOVES = ("move.freeze.done", "move.copy.done", "move.install.done", "move.delete.done")
 WAY_ON = "shardkv upgrade --dir"
 

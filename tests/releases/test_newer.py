@@ -20,6 +20,8 @@ from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import serve_command
 from shardkv.tools.inspect.write import export
 
+pytestmark = pytest.mark.real_starts
+
 NEWER = FORMAT_VERSION + 1
 SAID = f"{NEWER}, but this program reads up to {FORMAT_VERSION}: use a newer program"
 PEER = "server-1-0"

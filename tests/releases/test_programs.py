@@ -16,6 +16,8 @@ from shardkv.tools.cluster.processes import ROOT
 from tests.support.release_programs import FIRST, blocks, files, python, write
 from tests.surface.lines import FILE as SURFACE
 
+pytestmark = pytest.mark.real_starts
+
 PYTEST = "-m pytest -q -p no:cacheprovider -p no:hypothesispytest --basetemp data"
 SIMULATED = f"{PYTEST} -p no:trio -p shardkv.legacy"
 

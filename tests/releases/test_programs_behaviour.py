@@ -23,6 +23,8 @@ from shardkv.testing import SimpleMachine, World, start_group
 from tests.releases.stored import call
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.real_starts
+
 # --- a lock whose client is dropped ----------------------------------------------------------------------------------
 
 

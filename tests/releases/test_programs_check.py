@@ -17,6 +17,8 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.legacy.versions import OldVersionedModel
 from tests.support.release_programs import blocks
 
+pytestmark = pytest.mark.real_starts
+
 
 def rewritten(key: bytes, version: int) -> list[Op]:
     """A put, a delete, and a put that gives this version."""

@@ -17,6 +17,8 @@ from shardkv.tools.legacy import names
 from tests.mutants.catalogue import MUTANTS
 from tests.support.release_programs import python
 
+pytestmark = pytest.mark.real_starts
+
 SHARDKV = "-m shardkv.tools.cli.main"
 
 

@@ -23,6 +23,8 @@ from shardkv.tools.proxy import CUT, PERFECT, open_proxy
 from tests.support.release_programs import python, write
 from tests.surface.first_release import OFFERED
 
+pytestmark = pytest.mark.real_starts
+
 # --- import names ------------------------------------------------------------------------------------------------------
 
 

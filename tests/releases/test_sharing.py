@@ -11,7 +11,7 @@ from tests.tools.installed import install_release, made_once
 
 RELEASES = {"d585126": "0.7.0", "023e727": "0.8.0", "ed7a4d5": "0.9.0"}
 
-pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.system]
+pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.system, pytest.mark.real_starts]
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -18,6 +18,8 @@ from shardkv.tools.common.recovery_text import NO_COPY, Taken, backup_source, ma
 from shardkv.tools.inspect.phrases import STORED_STATE, is_token_or_operator, token_words
 from shardkv.tools.inspect.read.token_names import token_name
 
+pytestmark = pytest.mark.real_starts
+
 BACKUP_MS = 1_767_323_045_000
 MANY = "shards 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19 and 2 more from no copy: they begin empty"
 

@@ -9,6 +9,8 @@ import pytest
 from shardkv.tools.sim.network import NetConditions, SimHost, SimNetwork
 from tests.scenarios.catalogue import FAULT_FREE, entries, play
 
+pytestmark = pytest.mark.virtual
+
 QUICK = [
     title for title in FAULT_FREE if title[-2] in "3" or title.startswith(("TestBasic4", "TestInit", "TestDelete"))
 ]

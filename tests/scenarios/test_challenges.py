@@ -9,6 +9,8 @@ import pytest
 from shardkv.config import ShardConfig
 from tests.scenarios.challenges import fewest_moves
 
+pytestmark = pytest.mark.virtual
+
 
 def config(*shards: int) -> ShardConfig:
     """Six shards or so, and the groups that own any."""

@@ -8,6 +8,8 @@ from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.kvraft import PARAMS, SCENARIOS, Scenario
 from tests.scenarios.lab import play_in_world
 
+pytestmark = pytest.mark.virtual
+
 SEED = 3
 
 

@@ -8,6 +8,8 @@ from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.kvsrv import SCENARIOS
 from tests.scenarios.lab import play_in_world
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.scenario
 @pytest.mark.parametrize("sessions", [False, True], ids=["lab clerk", "sessions"])

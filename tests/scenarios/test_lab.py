@@ -13,6 +13,8 @@ from tests.scenarios.lab import ScenarioFailed, play_in_world
 from tests.scenarios.raft_lab import RaftLab
 from tests.scenarios.sharded_lab import KVRAFT_3, Lab5
 
+pytestmark = pytest.mark.virtual
+
 
 def failure(scenario: object) -> str:
     """What a scenario fails by, as the innermost error says it."""

@@ -10,6 +10,8 @@ from tests.mutants.planting import Mutant, changed
 from tests.scenarios.catalogue import entries
 from tests.scenarios.planted import BUGS, FAILS, OWN, failure
 
+pytestmark = pytest.mark.virtual
+
 CHECKOUT = Path(__file__).resolve().parents[2]
 
 

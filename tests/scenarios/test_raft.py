@@ -9,6 +9,8 @@ import pytest
 from tests.scenarios import raft, rsm
 from tests.scenarios.lab import play_in_world
 
+pytestmark = pytest.mark.virtual
+
 SEED = 3
 
 

@@ -15,6 +15,8 @@ from tests.scenarios.lab import play_in_world
 from tests.scenarios.sharded import LAB_5A, LAB_5B, LAB_5C
 from tests.scenarios.sharded_lab import KVRAFT_3, KVRAFT_5, KVRAFT_5_ONE_DOWN, KVRAFT_7, KVSRV, Scenario, StoreKind
 
+pytestmark = pytest.mark.virtual
+
 SEED = 5
 
 OPS = {

@@ -14,6 +14,8 @@ from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 
+pytestmark = pytest.mark.virtual
+
 TABLES = ("meta", "rows", "more")
 STAMP = Stamp("state", bytes(16), 1, 0, 100)
 PAGE = 4096

@@ -13,6 +13,8 @@ from shardkv.store.memory_engine import MemoryTable
 from shardkv.store.overlay import Overlay
 from tests.store.boxes import BOXES, TABLES, Box, content, lmdb_box, memory_box
 
+pytestmark = pytest.mark.virtual
+
 Step = tuple[Any, ...]
 
 # Few and close, so that steps meet on them; some that are awkward.

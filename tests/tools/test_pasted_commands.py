@@ -18,7 +18,7 @@ from shardkv.tools.cluster.processes import child_environment
 from shardkv.tools.demos.stories import make
 from tests.releases.stored import FIRST, unpack
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.real_starts]
 
 PRINTABLE = """-Ann's  "new" $(touch oops) *;é\\"""
 UNPRINTABLE = "-a `touch oops`\n\t\x1b[0m \u00a0%s"

@@ -21,6 +21,8 @@ from tests.releases.stored import call
 from tests.support.waiting import until
 from tests.tools.installed import install_release, made_once
 
+pytestmark = pytest.mark.real_starts
+
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
 LEVELS = {

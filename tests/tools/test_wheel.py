@@ -18,6 +18,8 @@ from shardkv.version import VERSION
 from tests.tidy_rules import HOUSES, LINKED, Tree
 from tests.tools.installed import CHECKOUT, WITHOUT_HYPOTHESIS, Install, copy_without_links
 
+pytestmark = pytest.mark.real_starts
+
 NEIGHBOUR = {
     "tools/__init__.py": "",
     "tools/mine.py": "NAME = 'my tools'\n",

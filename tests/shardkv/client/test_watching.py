@@ -20,6 +20,8 @@ from shardkv.replies import Change
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 
 def test_first_the_present_state_and_then_each_change() -> None:
     async def body(world: SimWorld) -> None:

@@ -10,6 +10,8 @@ from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 YEAR_S = 365 * 86_400.0
 
 

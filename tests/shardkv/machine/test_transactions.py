@@ -39,6 +39,8 @@ from shardkv.raftlog.machine import Alarm, Operation
 from tests.shardkv.boxes import Box, install_empty, move
 from tests.shardkv.model import Model
 
+pytestmark = pytest.mark.virtual
+
 
 def box() -> Box:
     return Box(KvMachine())

@@ -15,6 +15,8 @@ from shardkv.protocol import Method
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 
 async def small_cluster(world: SimWorld) -> SimCluster:
     return await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=2)

@@ -24,6 +24,8 @@ from shardkv.tools.bench.controllers import Plan as ControllersPlan
 from shardkv.tools.bench.recovery import Plan, Puts, pausing, recovery_charts, recovery_grids, run_recovery
 from shardkv.tools.cli.main import cli
 
+pytestmark = pytest.mark.real_starts
+
 TINY = Plan(
     keys=(50, 100),
     replicas=(1,),

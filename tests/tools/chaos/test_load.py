@@ -19,6 +19,8 @@ from shardkv.tools.chaos.system import Member, ServerProcess, System
 from shardkv.tools.checker.history import read_history
 from shardkv.tools.checker.models import CounterModel, RegisterModel
 
+pytestmark = pytest.mark.virtual
+
 
 class Liar:
     """A client over a dictionary, which from its n-th put on forgets that put but says it is done."""

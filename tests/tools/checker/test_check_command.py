@@ -17,6 +17,8 @@ from shardkv.tools.checker.picture import picture
 from shardkv.tools.cli.main import cli
 from tests.tools.seen import Drawn, Seen
 
+pytestmark = pytest.mark.virtual
+
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/history-format.md"
 LEGAL, ILLEGAL = re.findall(r"```jsonl\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[:2]
 

@@ -4,6 +4,8 @@ import pytest
 
 from shardkv.testing import CounterModel, History, HistoryBroken, LockModel, Model, RegisterModel, check_history
 
+pytestmark = pytest.mark.virtual
+
 
 def recorded(*steps):
     """Each step is a name, an argument, and the arguments of `end`."""

@@ -16,6 +16,8 @@ from shardkv.tools.checker.transactions import AppendModel
 from shardkv.tools.cli.main import cli
 from tests.support.histories import RIGHT, WRONG
 
+pytestmark = pytest.mark.virtual
+
 
 def test_a_register() -> None:
     ops = read_jepsen(RIGHT, RegisterModel())

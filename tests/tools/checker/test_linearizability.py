@@ -12,6 +12,8 @@ from shardkv.tools.checker.linearizability import MISSING, State, effect, judge,
 from shardkv.tools.checker.search import IMPOSSIBLE
 from tests.tools.checker.steps import at_most_calls
 
+pytestmark = pytest.mark.virtual
+
 KINDS = ("get", "get", "put", "put", "put", "delete")
 
 

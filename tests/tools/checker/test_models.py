@@ -15,6 +15,8 @@ from shardkv.tools.checker.models import MODELS, LockModel, QueueModel, Register
 from shardkv.tools.checker.search import Model
 from tests.tools.checker.steps import at_most_calls
 
+pytestmark = pytest.mark.virtual
+
 # --- the objects themselves, written without a model ---------------------------------------------------------------------
 
 Done = tuple[Any, str, Any]

@@ -21,6 +21,8 @@ from shardkv.testing import (
     start_cluster,
 )
 
+pytestmark = pytest.mark.virtual
+
 LISTS = ("{lists}x", "{lists}y", "{lists}z")
 
 

@@ -16,6 +16,8 @@ from shardkv.tools.checker.picture import picture
 from shardkv.tools.checker.transactions import FORBIDDEN, AppendModel
 from tests.tools.checker.steps import at_most_calls
 
+pytestmark = pytest.mark.virtual
+
 Steps = Sequence[tuple[Any, ...]]
 
 

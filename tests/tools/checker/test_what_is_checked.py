@@ -12,6 +12,8 @@ from shardkv.tools.cli.main import cli
 from tests.support.histories import RIGHT, WRONG
 from tests.tools.seen import Seen
 
+pytestmark = pytest.mark.virtual
+
 REGISTER, APPEND = ("--model", "register"), ("--model", "append")
 
 

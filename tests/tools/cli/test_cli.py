@@ -20,6 +20,8 @@ from shardkv.tools.common.failure import Failure
 from shardkv.tools.common.json_rows import text_fields
 from tests.support.cli import INIT, ROOT, call, serve
 
+pytestmark = pytest.mark.real_starts
+
 
 def commands(group: click.Group = cli, *path: str) -> Iterator[tuple[list[str], click.Command]]:
     context = click.Context(group)

@@ -18,6 +18,8 @@ from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from tests.support.cli import INIT, ROOT, call, names_in, serve
 from tests.surface.names import commands
 
+pytestmark = pytest.mark.real_starts
+
 NOBODY = "127.0.0.1:1"
 
 

@@ -29,6 +29,8 @@ from shardkv.tools.inspect.write.export import BadFile, ExportReader
 from shardkv.user_files import without_secrets
 from tests.support.cluster_files import command, controller
 
+pytestmark = pytest.mark.real_starts
+
 TOKEN = Token(Random(1).randbytes(32))
 
 

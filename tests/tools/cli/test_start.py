@@ -11,6 +11,8 @@ from shardkv.tools.cluster import local, processes
 from shardkv.tools.cluster.files.settings import need_manifest, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
 
+pytestmark = pytest.mark.real_starts
+
 TELLING = """
 import atexit, gc, sys
 from shardkv.tools.cli.main import main

@@ -236,6 +236,7 @@ async def test_an_interrupted_up_leaves_no_peer(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
+@pytest.mark.real_starts
 async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path, number: int) -> None:
     command = [sys.executable, "-m", "shardkv.tools.cli.main", "demo", "--peers", "3"]
     with trio.fail_after(60):

@@ -32,6 +32,8 @@ from shardkv.tools.sim.world import simulate
 from tests.support.reconfiguration import Operator
 from tests.support.recovery import IN, SHARDS, disk_of, recover
 
+pytestmark = pytest.mark.virtual
+
 TAG = next(tag for n in range(99) if shard_of(tag := b"{%d}" % n, SHARDS) == 0)
 KEYS = [TAG + name for name in (b"a", b"b", b"c", b"d", b"e", b"f", b"g", b"\xff\x00", b"\x1b[2J", b"h", b"i", b"j")]
 """All in shard 0, which group 1 has at first."""

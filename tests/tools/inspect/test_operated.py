@@ -16,6 +16,8 @@ from shardkv.tools.inspect.show.verdict_text import headline, lines
 from shardkv.tools.inspect.words import named
 from tests.tools.inspect.operated import OPERATIONS, Truth, operate
 
+pytestmark = pytest.mark.virtual
+
 
 def check(folder: Path, truth: Truth) -> Counter[str]:
     """Returns the kinds that were found."""

@@ -14,6 +14,8 @@ from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import in_this_process
 from tests.tools.inspect.true_history import History
 
+pytestmark = pytest.mark.virtual
+
 SLACK_MS = 20
 """The record and a peer read the clock at different steps, and the group's time is a little behind the wall clocks."""
 IDLE_HEARTBEAT_MS = 1000

@@ -24,6 +24,8 @@ from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
 from tests.tools.inspect.helpers import run
 
+pytestmark = pytest.mark.virtual
+
 SMALL = replace(LIMITS, log_bytes=1500, keep_bytes=300, behind_bytes=0, flush_bytes=1500)
 
 

@@ -21,6 +21,8 @@ from shardkv.tools.sim.world import simulate
 from tests.tools.inspect.helpers import in_this_process
 from tests.tools.inspect.moment_seeds import SMALL
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -9,6 +9,8 @@ import trio
 
 from shardkv.testing import Simulation, World, start_cluster
 
+pytestmark = pytest.mark.virtual
+
 
 def cut_in_a_world(**options):
     world = World()

@@ -9,6 +9,8 @@ from shardkv.tools.sim.group import start_group
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import simulate
 
+pytestmark = pytest.mark.virtual
+
 
 def forget_the_leader(state):
     state.last_leader = None

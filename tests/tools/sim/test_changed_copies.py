@@ -8,6 +8,8 @@ from shardkv.testing import start_cluster
 from shardkv.tools.sim.world import simulate
 from tests.support.inner_pytest import suite
 
+pytestmark = pytest.mark.virtual
+
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
 NAME = "server-1-0"
 

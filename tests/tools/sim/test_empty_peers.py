@@ -29,6 +29,8 @@ from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.support.campaigns import CAMPAIGN
 
+pytestmark = pytest.mark.virtual
+
 Story = Callable[[SimCluster], Awaitable[None]]
 
 

@@ -10,6 +10,8 @@ import trio
 import shardkv
 from shardkv.testing import SimpleMachine, World, check_peers, inject_faults, settle, start_cluster, start_group
 
+pytestmark = pytest.mark.virtual
+
 SMALL = {"ctrl_peers": 1, "groups": 1}
 
 

@@ -16,6 +16,8 @@ from shardkv.tools.sim.network import RELIABLE, UNRELIABLE, NetConditions
 from tests.raftlog.net.worlds import GID, Inbox, Requests, SimWorld, play_sim
 from tests.tools.sim.lab_networks import LONG_DELAYS, LONG_REORDERING
 
+pytestmark = pytest.mark.virtual
+
 
 async def fails(rpc: RpcClient, address: str, *, timeout_s: float = 100.0) -> CallFailed:
     with pytest.raises(CallFailed) as caught:

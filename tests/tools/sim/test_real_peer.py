@@ -17,6 +17,8 @@ from shardkv.tools.sim.group import start_group
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 
 def members_change() -> str:
     async def body(world: SimWorld) -> str:

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 
 from shardkv.tools.simnet import World
 
+pytestmark = pytest.mark.virtual
+
 STEPS = ["ask", "ask", "cut", "heal", "kill", "crash", "start", "restart", "pause", "resume", "wait", "rest"]
 
 

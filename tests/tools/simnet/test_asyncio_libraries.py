@@ -16,7 +16,7 @@ from shardkv.client.background import closing
 from shardkv.testing import World, settle, start_cluster
 from tests.support.campaigns import CAMPAIGN
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 NAMES = ["Streams", "Tls", "Aiohttp", "FastApi", "WebSockets"]
 
 

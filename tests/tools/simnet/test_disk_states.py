@@ -14,6 +14,8 @@ from shardkv.tools.powercut.rules import ONE_SIDED
 from tests.support.inner_pytest import swept
 from tests.tools.simnet.brute_force import after, do, drawn, files_in, prepare
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 25))])
 def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -> None:

@@ -22,6 +22,8 @@ import trio
 from shardkv.testing import World
 from tests.support.campaigns import seed_ranges
 
+pytestmark = pytest.mark.virtual
+
 NAMES = ("a", "a", "b", "b", "c", "d", "d/a", "d/b", "e", "e/d", "e/d/a", "d/../a", "./b", "d/")
 MODES = ("rb", "wb", "ab", "xb", "r+b", "w+b", "a+b", "w", "a+", "r+", "rw", "wbt")
 FLAGS = (os.O_CREAT, os.O_CREAT, os.O_TRUNC, os.O_APPEND, os.O_EXCL, os.O_DSYNC, os.O_NOFOLLOW, 0, 0, 0)

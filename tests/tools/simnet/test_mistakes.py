@@ -25,6 +25,8 @@ from tests.tools.simnet.mistakes import (
     write_twice,
 )
 
+pytestmark = pytest.mark.virtual
+
 NEED_NO_DISK_FAULT = [kind for kind in SERVERS if kind not in (SyncErrorIgnored, ShortWriteIgnored)]
 ALIKE = ((NoChecksum, TornTailKept, SyncErrorIgnored), (NoSyncOfTheFolder, RemoveBeforeRename))
 """The twins of each of these groups make the same calls. So they take turns with the seeds."""

@@ -11,6 +11,8 @@ from shardkv.testing import World
 from shardkv.tools.simnet.faults import USUAL, Plan
 from tests.tools.simnet.overlaps import catching, forgotten_vote, play, unsynced_recovery
 
+pytestmark = pytest.mark.virtual
+
 CATCHING = {forgotten_vote: [9, 39], unsynced_recovery: [1, 6, 8]}
 """Some seeds that catch each mistake. If a change of the faults moves them, the campaign below shows new ones."""
 

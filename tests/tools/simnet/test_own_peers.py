@@ -13,6 +13,8 @@ from shardkv.tools.cluster.files.settings import operators_token
 from shardkv.tools.simnet import Host, LinkConditions, World
 from tests.tools.simnet.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.fixture
 def peers(world: World, tmp_path: Path) -> list[Host]:

@@ -30,6 +30,8 @@ from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.simnet import LinkConditions, World
 from tests.tools.simnet.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers
 
+pytestmark = pytest.mark.virtual
+
 BYTES_PER_S = 250_000
 DATA_BYTES = 5_000_000
 SMALL = {f"k{number}": bytes(1000) for number in range(5000)}

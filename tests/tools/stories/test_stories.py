@@ -14,6 +14,8 @@ from shardkv.tools.demos.stories import STORIES, flip_bit, make
 from shardkv.tools.inspect.ask.reader import log_lines, peer_info
 from shardkv.tools.inspect.judge.verdict import findings
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.fixture(scope="session")
 def stories(tmp_path_factory: pytest.TempPathFactory) -> Path:

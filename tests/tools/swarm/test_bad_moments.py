@@ -12,6 +12,8 @@ from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.bad_moments import MOMENTS, moment_of, play_moment
 from shardkv.tools.swarm.shape import draw
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.parametrize("what", MOMENTS)
 def test_a_cluster_gets_through_each_drill(what: str) -> None:

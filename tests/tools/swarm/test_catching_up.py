@@ -14,6 +14,8 @@ from shardkv.tools.swarm import run as swarm
 from shardkv.tools.swarm.members import MemberChanges
 from shardkv.tools.swarm.shape import draw
 
+pytestmark = pytest.mark.virtual
+
 LIMIT_S = 5.0
 PUTS = 80
 DISK = DiskConditions(commit_s=(0.09, 0.1), announce_s=(0.001, 0.002))

@@ -14,6 +14,8 @@ from shardkv.tools.swarm.comebacks import DRILLS, comebacks_of, play_comeback
 from shardkv.tools.swarm.half_working import ProgressBroken
 from shardkv.tools.swarm.shape import draw
 
+pytestmark = pytest.mark.virtual
+
 HEALING, REPLACEMENT, DELETION = DRILLS
 
 

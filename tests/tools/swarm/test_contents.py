@@ -10,6 +10,8 @@ from shardkv.raftlog.machine import Operation
 from shardkv.tools.swarm.ledger import wrong_contents
 from tests.shardkv.boxes import Box, install_empty
 
+pytestmark = pytest.mark.virtual
+
 
 def filled() -> Box:
     box = Box(GroupMachine(1))

@@ -13,7 +13,7 @@ from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.everyday import BUSY_LOCK, LOADS, MASS_EXPIRY, LoadBroken, loads_of, play_load
 from shardkv.tools.swarm.shape import draw
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
 
 def play(what: str, seeds: int) -> None:

@@ -16,6 +16,8 @@ from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.half_working import ANYWHERE, OVER_TCP, ProgressBroken, half_working_of, play_half_working
 from shardkv.tools.swarm.shape import draw
 
+pytestmark = pytest.mark.virtual
+
 SNAPSHOTS, SPACE, STATE = ANYWHERE
 NARROW, SILENT = OVER_TCP
 

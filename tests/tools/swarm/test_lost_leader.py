@@ -11,6 +11,8 @@ from shardkv.tools.swarm.lost_leader import FailoverBroken, LostLeader
 from shardkv.tools.swarm.shape import draw
 from tests.support.campaigns import CAMPAIGN
 
+pytestmark = pytest.mark.virtual
+
 
 def play(seed: int, *, tcp: bool = False, mixed: bool = False) -> dict[str, int]:
     async def body(world: SimWorld) -> dict[str, int]:

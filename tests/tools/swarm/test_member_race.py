@@ -12,7 +12,7 @@ from shardkv.tools.swarm.member_race import MemberRace
 from shardkv.tools.swarm.shape import draw
 from tests.support.campaigns import CAMPAIGN
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
 
 def play(seed: int) -> tuple[float, list[int]]:

@@ -17,6 +17,8 @@ from shardkv.tools.swarm.programs import Counter, WriteLost
 from shardkv.tools.swarm.run import CONVERGE_S
 from shardkv.tools.swarm.shape import draw
 
+pytestmark = pytest.mark.virtual
+
 
 def play_operations(seed):
     """Returns what has happened."""

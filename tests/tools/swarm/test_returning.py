@@ -19,6 +19,8 @@ from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
 from shardkv.tools.swarm.returning import Returning
 
+pytestmark = pytest.mark.virtual
+
 
 def come_back(*, small_disk: bool, passing_bytes: int = 0) -> dict[str, int]:
     """The rare branches of the leader and of the peer. The peer's log ends with a value of `passing_bytes`, which is

@@ -42,6 +42,8 @@ from shardkv.tools.swarm.story import Story
 from tests.measure.campaign import summary
 from tests.tools.seen import Seen
 
+pytestmark = pytest.mark.virtual
+
 QUICK = 17, 1015
 """Seeds that take a third of the usual time."""
 

@@ -11,6 +11,8 @@ from shardkv.tools.swarm.two_operators import GROUPS, RECOVERIES, drill_of
 from tests.mutants.operator_bugs import OPERATORS
 from tests.tools.swarm.operators_alone import play_alone
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))

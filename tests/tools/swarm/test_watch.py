@@ -14,6 +14,8 @@ from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
 
+pytestmark = pytest.mark.virtual
+
 
 @pytest.mark.parametrize("lost", [None, 0, 2])
 def test_an_entry_that_counts_as_durable_is_on_the_disk(lost: int | None) -> None:
