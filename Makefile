@@ -33,8 +33,8 @@ environment = $(2) -m venv --clear --without-pip .venv/$(1) && \
 NEW_VERSION := 3.14
 # `make test-release` also runs them on the versions in between.
 OTHER_VERSIONS := 3.12 3.13
-NEW_PYTHON_TESTS := $(addprefix tests/tools/simnet/test_,files.py crashes.py asyncio.py asyncio_libraries.py) \
-	$(addprefix tests/shardkv/client/test_,interrupts.py life.py) $(addprefix tests/tools/recorded/test_,forks.py interrupts.py)
+NEW_PYTHON_TESTS := $(addprefix tests/tools/testkit/world/test_,files.py crashes.py asyncio.py asyncio_libraries.py) \
+	$(addprefix tests/shardkv/client/test_,interrupts.py life.py) $(addprefix tests/tools/testkit/check_crashes/test_,forks.py interrupts.py)
 
 # Keep compiled modules, also where the environment says otherwise: tests start hundreds of Python processes.
 export PYTHONDONTWRITEBYTECODE :=

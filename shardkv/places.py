@@ -10,7 +10,7 @@
     run/server-1-0.pid        locked by its process (`shardkv.tools.cluster.processes`)
     run/group-3.lock          locked while `group add` waits, so that `group remove` leaves the peers running
     run/copy.lock             locked while `restore` or `up --from` copies keys
-    run/audit                 only while a test runs it: the audits of restarts (`shardkv.tools.audit.processes`)
+    run/audit                 only while a test runs it: the audits of restarts (`shardkv.tools.testkit.audit.processes`)
     run/cuts                  only while a test runs it: the cuts between its peers (`shardkv.tools.cluster.cut_file`)
     .gitignore                keeps all these out of git
     lock                      locked by the command that starts or stops something

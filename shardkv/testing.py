@@ -61,30 +61,30 @@ from shardkv.tools.chaos.load import LoadClient, Workload
 from shardkv.tools.chaos.outcome import ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.chaos.system import Member, System
-from shardkv.tools.checker.history import History, Op
-from shardkv.tools.checker.linearizability import HistoryBroken, VersionedModel, check_history
-from shardkv.tools.checker.models import CounterModel, LockModel, QueueModel, RegisterModel, SetModel
-from shardkv.tools.checker.search import Model
-from shardkv.tools.checker.transactions import AppendModel
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.harness.cluster import Cluster
-from shardkv.tools.harness.process_cluster import ProcessCluster
-from shardkv.tools.harness.workload import CheckingClients
-from shardkv.tools.machines.determinism import check_machine
-from shardkv.tools.machines.machine_cluster import ProcessGroup
-from shardkv.tools.machines.simple_machine import SimpleMachine
-from shardkv.tools.recorded.entry import check_crashes
-from shardkv.tools.sim.both import ClusterFactory
-from shardkv.tools.sim.checks import check_peers, settle
-from shardkv.tools.sim.client import GroupClient
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.faults import inject_faults
-from shardkv.tools.sim.group import SimGroup, start_group
-from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import Simulation, SimWorld
-from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, Network, NotSimulated, World
+from shardkv.tools.testkit.check_crashes.entry import check_crashes
+from shardkv.tools.testkit.harness.cluster import Cluster
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+from shardkv.tools.testkit.harness.workload import CheckingClients
+from shardkv.tools.testkit.history.history import History, Op
+from shardkv.tools.testkit.history.linearizability import HistoryBroken, VersionedModel, check_history
+from shardkv.tools.testkit.history.models import CounterModel, LockModel, QueueModel, RegisterModel, SetModel
+from shardkv.tools.testkit.history.search import Model
+from shardkv.tools.testkit.history.transactions import AppendModel
+from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
+from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
+from shardkv.tools.testkit.sim_cluster.client import GroupClient
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.faults import inject_faults
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, start_group
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import Simulation, SimWorld
+from shardkv.tools.testkit.state_machines.determinism import check_machine
+from shardkv.tools.testkit.state_machines.machine_cluster import ProcessGroup
+from shardkv.tools.testkit.state_machines.simple_machine import SimpleMachine
+from shardkv.tools.testkit.world import Host, HostCrashed, LinkConditions, Network, NotSimulated, World
 
 __all__ = [
     "AppendModel",

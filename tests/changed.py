@@ -106,7 +106,8 @@ class Checkout:
         folder = folder_of(path)
         # The commands in tools/cli/backup.py are tested in tests/tools/backup, and so on.
         other = f"tests/tools/{PurePosixPath(path).stem}" if folder == "tools/cli" else MORE_MIRRORS.get(folder)
-        found = {test for test in self.test_files if folder_of(test) == other}
+        others = (other, other and other.replace("tests/tools/", "tests/tools/testkit/"))
+        found = {test for test in self.test_files if folder_of(test) in others}
         mirror = folder if path.startswith("tests/") else f"tests/{folder}"
         while mirror not in ("tests", "tests/", "tests/tools"):
             if inside := {test for test in self.test_files if folder_of(test) == mirror}:

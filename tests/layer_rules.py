@@ -25,7 +25,7 @@ LAYERS = {
         "embedded client_watch lock",
     ),
     "tools": (
-        "common",
+        "common testkit.__init__",
         "legacy.names legacy.machine backup loading",
         "cluster.errors",
         "cluster.files cluster.fork_server",
@@ -33,19 +33,19 @@ LAYERS = {
         "cluster.local",
         "cluster.copies cluster.cut_file cluster.traps",
         "cluster.procedures",
-        "checker cluster.__init__",
-        "inspect powercut proxy",
-        "audit",
+        "testkit.history cluster.__init__",
+        "inspect testkit.powercut proxy",
+        "testkit.audit",
         "serve recovery",
-        "simnet.base.own_code",
-        "simnet.base simnet.disk",
-        "simnet.net harness",
-        "simnet.files simnet.asyncio",
-        "simnet.sweeps",
-        "machines simnet migration",
-        "sim recorded",
+        "testkit.world.base.own_code",
+        "testkit.world.base testkit.world.disk",
+        "testkit.world.net testkit.harness",
+        "testkit.world.files testkit.world.asyncio",
+        "testkit.world.sweeps",
+        "testkit.state_machines testkit.world migration",
+        "testkit.sim_cluster testkit.check_crashes",
         "demos",
-        "chaos bench swarm pytest_plugin",
+        "chaos bench simulate pytest_plugin",
         "legacy",
         "cli",
     ),
@@ -65,7 +65,7 @@ INSPECT = {
 
 # Inside one folder of the simulator, objects hold each other: a world and its hosts, or ports and their connections. They may
 # name each other's types, as a protocol for each would only repeat its class. Between its folders, every import counts.
-ONE_MODEL = "tools/simnet/"
+ONE_MODEL = "tools/testkit/world/"
 
 
 def imported(tree: Tree) -> Iterator[tuple[Source, int, Source]]:

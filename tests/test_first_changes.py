@@ -33,7 +33,7 @@ from click.testing import CliRunner
 from shardkv import txn
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cli.main import cli
-from shardkv.tools.swarm import faults
+from shardkv.tools.simulate import faults
 
 async def main():
     async with ProcessCluster(Path("data"), ctrl_peers=1, groups=1, replicas=1) as cluster, cluster.client() as kv:
@@ -60,8 +60,8 @@ assert ProcessCluster(Path("three"), lag_s=7).layout.local_manifest().lag_s == 7
 from shardkv.ctrler.config_store import FORMAT, pack_change, unpack_change
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 async def read_the_first_change(world):
     cluster = await start_cluster(world, groups=1, replicas=1)

@@ -31,10 +31,10 @@ SAVED_AS = re.compile(r"Save it as `(\S+)`:\n\n\Z")
 CODE = re.compile(r"  # (?:fails|exit code (\d))")
 
 ELSEWHERE = {
-    "simulated-network.md": "tests/tools/simnet/test_page.py",
-    "testing-asyncio.md": "tests/tools/simnet/test_page.py",
-    "testing-libraries.md": "tests/tools/simnet/test_page.py",
-    "simulated-disks.md": "tests/tools/simnet/test_page.py",
+    "simulated-network.md": "tests/tools/testkit/world/test_page.py",
+    "testing-asyncio.md": "tests/tools/testkit/world/test_page.py",
+    "testing-libraries.md": "tests/tools/testkit/world/test_page.py",
+    "simulated-disks.md": "tests/tools/testkit/world/test_page.py",
     "other-test-tools.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",
     "recipes.md": "tests/tools/loading/test_recipes.py",

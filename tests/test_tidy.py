@@ -163,19 +163,20 @@ PLANTS: list[tuple[Rule, Files, str]] = [
     (
         no_import_circles,
         {
-            "tools/simnet/a.py": HEAD + "from . import b\n",
-            "tools/simnet/b.py": HEAD + "def _f():\n    from . import a\n",
+            "tools/testkit/world/a.py": HEAD + "from . import b\n",
+            "tools/testkit/world/b.py": HEAD + "def _f():\n    from . import a\n",
         },
-        "tools/simnet/a.py:1:",
+        "tools/testkit/world/a.py:1:",
     ),
     *(
         (
             rule,
             {
-                f"tools/simnet/{low}/a.py": HEAD + f"if TYPE_CHECKING:\n    import shardkv.tools.simnet.{high}\n",
-                f"tools/simnet/{high.replace('.', '/')}.py": HEAD + back,
+                f"tools/testkit/world/{low}/a.py": HEAD
+                + f"if TYPE_CHECKING:\n    import shardkv.tools.testkit.world.{high}\n",
+                f"tools/testkit/world/{high.replace('.', '/')}.py": HEAD + back,
             },
-            f"tools/simnet/{low}/a.py:",
+            f"tools/testkit/world/{low}/a.py:",
         )
         for rule, low, high, back in (
             (layers_are_kept, "files", "host", ""),
@@ -230,8 +231,11 @@ PLANTS: list[tuple[Rule, Files, str]] = [
     ),
     (
         the_simulated_network_stands_alone,
-        {"tools/simnet/__init__.py": HEAD, "tools/simnet/a.py": HEAD + "import trio\nfrom shardkv.store import x\n"},
-        "tools/simnet/a.py:3:",
+        {
+            "tools/testkit/world/__init__.py": HEAD,
+            "tools/testkit/world/a.py": HEAD + "import trio\nfrom shardkv.store import x\n",
+        },
+        "tools/testkit/world/a.py:3:",
     ),
     (
         only_its_command_imports_the_migration,

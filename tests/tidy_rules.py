@@ -43,10 +43,10 @@ LMDB_TESTS = (
     "tests/measure/compare_turns.py",
     "tests/measure/bare_decoder.py",
     "tests/store/",
-    "tests/tools/recorded/corpus.py",
-    "tests/tools/simnet/test_outliving.py",
-    "tests/tools/simnet/test_crashes.py",
-    "tests/tools/simnet/test_restarts.py",
+    "tests/tools/testkit/check_crashes/corpus.py",
+    "tests/tools/testkit/world/test_outliving.py",
+    "tests/tools/testkit/world/test_crashes.py",
+    "tests/tools/testkit/world/test_restarts.py",
 )
 
 # The pure modules of raftlog, each with what it may import beyond them and the standard library.
@@ -78,12 +78,12 @@ IMPURE_STDLIB = frozenset(
 # The simulated network could become a package of its own: it needs Trio, and what Trio itself is made of. It shares a few
 # modules with other tools, which obey the same.
 STAND_ALONE = (
-    "shardkv.tools.simnet",
+    "shardkv.tools.testkit.world",
     "shardkv.tools.common.cuts",
     "shardkv.tools.common.fault_names",
     "shardkv.tools.common.scheduler",
-    "shardkv.tools.powercut.disk",
-    "shardkv.tools.powercut.rules",
+    "shardkv.tools.testkit.powercut.disk",
+    "shardkv.tools.testkit.powercut.rules",
 )
 STAND_ALONE_NEEDS = frozenset({"trio", "outcome", "sniffio"})
 
@@ -391,7 +391,7 @@ def top_level_is_known(tree: Tree) -> list[str]:
 # What is not used at all
 
 # Users save files with pickle, so a program under a crash test does too. It reads only what it has written.
-PICKLING_PROGRAM = "tests/tools/recorded/savers.py"
+PICKLING_PROGRAM = "tests/tools/testkit/check_crashes/savers.py"
 
 
 def nothing_is_unpickled_or_evaluated(tree: Tree) -> list[str]:
@@ -438,7 +438,7 @@ def no_sentence_is_searched_for(tree: Tree) -> list[str]:
     return wrong
 
 
-MAY_SEARCH = ("tools/simnet/asyncio/standins.py",)  # it reads errors of Trio and asyncio
+MAY_SEARCH = ("tools/testkit/world/asyncio/standins.py",)  # it reads errors of Trio and asyncio
 SEARCHES = ("startswith", "endswith", "find", "match", "fullmatch", "search")
 
 

@@ -263,8 +263,8 @@ def _serve(
     run, create = host(settings)
     from shardkv.peer.hardware import AUDITOR
     from shardkv.store.engine import StoreError
-    from shardkv.tools.audit.processes import audit_if_asked
     from shardkv.tools.cluster.cut_file import obey_cuts
+    from shardkv.tools.testkit.audit.processes import audit_if_asked
 
     if failpoints is not None and (wrong := _arm(failpoints, report)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
@@ -427,7 +427,7 @@ async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -
 def prepare(arguments: Sequence[str]) -> None:
     """Load what each peer would load for itself (see `shardkv.tools.cluster.fork_server`)."""
     for module in (
-        "shardkv.tools.audit.processes",
+        "shardkv.tools.testkit.audit.processes",
         "shardkv.peer.put_back",
         "shardkv.tools.cluster.cut_file",
         "shardkv.tools.cluster.files.peer_directory",

@@ -1,6 +1,7 @@
 """What a Raft peer gets from its machine: databases, their writers, clocks, and the end of its process.
 
-The simulator gives a peer other ones (`shardkv.tools.sim.hardware`). All the rest of the peer runs there as it is.
+The simulator gives a peer other ones (`shardkv.tools.testkit.sim_cluster.hardware`). All the rest of the peer runs there
+as it is.
 """
 
 from __future__ import annotations
@@ -53,7 +54,8 @@ class Hardware:
         self.wall_ms: Callable[[], int] = wall_ms
 
     def audit(self, settings: PeerSettings, machine: StateMachine) -> OnStarted:
-        """Let a test read the disk before `open`. Call the result with the node before it runs (`shardkv.tools.audit`)."""
+        """Let a test read the disk before `open`. Call the result with the node before it runs
+        (`shardkv.tools.testkit.audit`)."""
         return AUDITOR[0](settings, machine) if AUDITOR else no_audit
 
     def open(

@@ -21,15 +21,15 @@ from shardkv.ctrler.service import _record, read_routing
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.sim.checks import check_peers, settle
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.network import SimNetwork
-from shardkv.tools.sim.points import kill_all, watching
-from shardkv.tools.sim.watch import Watch
-from shardkv.tools.sim.world import SimWorld, sub_rng
-from shardkv.tools.simnet.base.virtual_time import run_virtual
-from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
+from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
+from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.network import SimNetwork
+from shardkv.tools.testkit.sim_cluster.points import kill_all, watching
+from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
+from shardkv.tools.testkit.world.base.virtual_time import run_virtual
 
 PATIENCE_S = 0.5
 """The caller's deadline. If all three controllers crash, they come back only after it: then the caller hears `Maybe`."""

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from shardkv.testing import Simulation
-from shardkv.tools.harness.crash_points import points
+from shardkv.tools.testkit.harness.crash_points import points
 from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
 from tests.crashes.play import Play, Restart

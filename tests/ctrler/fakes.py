@@ -27,7 +27,7 @@ from shardkv.protocol import InstallChunk, LiveChunk, Method, Put, decode_comman
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Applied, NotLeader, plain
 from shardkv.raftlog.types import LEVEL, LogId
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.shardkv.boxes import Box
 
 CALL_S = 0.001

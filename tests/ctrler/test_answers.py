@@ -11,8 +11,8 @@ import trio
 from shardkv.ctrler.api import Control
 from shardkv.errors import Refused
 from shardkv.raftlog.net.access import Role, Token
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.reconfiguration import Operator
 
 pytestmark = pytest.mark.virtual

@@ -12,8 +12,8 @@ from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.moves import LOSS_S
 from shardkv.protocol import Install, encode_command
 from shardkv.shard_copy import summary_without_source
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.reconfiguration import outcome_of, stops_at
 
 pytestmark = pytest.mark.virtual

@@ -19,11 +19,11 @@ from shardkv.errors import Unavailable
 from shardkv.peer.standing import OwnPast, Retired, Standing
 from shardkv.places import Contacts
 from shardkv.raftlog.net.base import TurnedAway
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import simulate
-from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
-from shardkv.tools.swarm.twins import start_twin
+from shardkv.tools.simulate.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.twins import start_twin
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.recovery import IN, disk_of, recover, with_keys
 
 pytestmark = pytest.mark.virtual

@@ -8,8 +8,8 @@ from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.moves import Mover
 from shardkv.protocol import Freeze, encode_command
 from shardkv.raftlog import features
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -12,8 +12,8 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import config_key
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Refused
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.ctrler.changes import change_config_to
 
 pytestmark = pytest.mark.virtual

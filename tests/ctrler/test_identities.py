@@ -21,10 +21,10 @@ from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.backup.restore import announce
 from shardkv.tools.inspect.read.wording import Narrator
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.world import simulate
-from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
-from shardkv.tools.swarm.twins import start_twin, twin_is_refused
+from shardkv.tools.simulate.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.twins import start_twin, twin_is_refused
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.shardkv.boxes import Box, install_empty
 from tests.support.recovery import IN, KEYS, lose_controllers_while, state_of, with_keys
 

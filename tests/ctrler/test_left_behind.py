@@ -10,7 +10,7 @@ import trio
 from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Refused
-from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from tests.support.reconfiguration import KEYS, outcome_of, serves_all, serving, stops_at, with_two_groups
 
 pytestmark = pytest.mark.virtual

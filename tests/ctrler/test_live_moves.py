@@ -20,9 +20,9 @@ from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli import ctrl
 from shardkv.tools.cli.change_progress import progress_bar, shard_lines
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import simulate
-from shardkv.tools.swarm.ledger import RIGHT_VALUE, Ledger, WatchedMachine
+from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, WatchedMachine
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual
 

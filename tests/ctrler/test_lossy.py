@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import ControllerClient
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

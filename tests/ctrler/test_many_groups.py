@@ -15,8 +15,8 @@ from shardkv.ctrler.fan_out import BATCHES_MAX, in_batches
 from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused
 from shardkv.replies import ShardStatus
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.measure import many_groups
 
 pytestmark = pytest.mark.virtual

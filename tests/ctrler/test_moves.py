@@ -20,9 +20,9 @@ from shardkv.protocol import Install, Put, encode_command
 from shardkv.raftlog.types import LEVEL
 from shardkv.raftlog.window import Window
 from shardkv.shard_copy import EMPTY_SUMMARY
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.group import SimGroup, SimPeer
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -17,11 +17,11 @@ from shardkv.ctrler.service import SERVING_MAX, configuration
 from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.network import NetConditions, SimRequest
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import NetConditions, SimRequest
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -9,8 +9,8 @@ from shardkv.client.throttle import PAUSE_MAX_S, THROTTLED_BYTES, Throttle
 from shardkv.config import shard_of
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -11,9 +11,9 @@ from shardkv.protocol import Method
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import reply_array
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.group import SimPeer
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimPeer
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -76,13 +76,13 @@ from shardkv.tools.backup import file as backup
 from shardkv.tools.backup import frames as file_frames
 from shardkv.tools.backup.source import checked_rows
 from shardkv.tools.backup.spool import Spool
-from shardkv.tools.checker.history import BadHistory, Op, to_line
-from shardkv.tools.checker.history_file import read_any
-from shardkv.tools.checker.linearizability import VersionedModel
-from shardkv.tools.checker.models import RegisterModel
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.write import export
+from shardkv.tools.testkit.history.history import BadHistory, Op, to_line
+from shardkv.tools.testkit.history.history_file import read_any
+from shardkv.tools.testkit.history.linearizability import VersionedModel
+from shardkv.tools.testkit.history.models import RegisterModel
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
 AT = AppliedAt(LogId(1, 1), 1000, LEVEL)

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.swarm.faults import FAULTS
+from shardkv.tools.simulate.faults import FAULTS
 
 
 def summary(lines: Iterable[str]) -> str:

@@ -28,9 +28,9 @@ from shardkv.tools.cluster.remote import survey
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.unfinished import Situation
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.world import SimWorld, simulate
-from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 SIZES = ("10:160", "100:1600", "400:16384")
 KEYS = {b"key%d" % number: b"value" for number in range(100)}

@@ -384,7 +384,13 @@ CONTROLLERS = (
     Mutant(
         "calls-for-another-group-taken",
         "a server takes what is meant for another group, which had its address or is listed with it by mistake",
-        (Edit("shardkv.tools.sim.network", "        if self.gid != server.gid:\n", "        if False:\n"),),
+        (
+            Edit(
+                "shardkv.tools.testkit.sim_cluster.network",
+                "        if self.gid != server.gid:\n",
+                "        if False:\n",
+            ),
+        ),
     ),
     Mutant(
         "installed-again",

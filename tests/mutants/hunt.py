@@ -87,7 +87,7 @@ def main(name: str, invariants: bool, sample: int, seeds: Sequence[int]) -> Hunt
     """In the process that has the bug."""
     if name:
         plant(MUTANTS[name])
-    from shardkv.tools.swarm.run import PASSED, play
+    from shardkv.tools.simulate.run import PASSED, play
 
     found = Hunt(name)
     for seed in seeds:

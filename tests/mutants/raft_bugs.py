@@ -407,7 +407,7 @@ RAFT = (
         "a peer whose disk is gone starts anew under its old name, and votes, though it has forgotten what it promised",
         (
             Edit(
-                "shardkv.tools.sim.group",
+                "shardkv.tools.testkit.sim_cluster.group",
                 "        if fresh and name in self._made and not new:\n",
                 "        if False:\n",
             ),

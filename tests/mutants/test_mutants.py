@@ -154,7 +154,7 @@ def test_the_production_code_knows_nothing_of_mutants() -> None:
         [
             sys.executable,
             "-c",
-            "import sys, shardkv.tools.swarm.run; print([m for m in sys.modules if 'mutants' in m])",
+            "import sys, shardkv.tools.simulate.run; print([m for m in sys.modules if 'mutants' in m])",
         ],
         capture_output=True,
         text=True,

@@ -17,7 +17,7 @@ from shardkv.tools.cli.powercut import failure_lines, progress
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
-    from shardkv.tools.powercut.campaign import Report
+    from shardkv.tools.testkit.powercut.campaign import Report
 
 
 TARGETS = ("store", "folder", "shared", "peer")
@@ -98,7 +98,7 @@ def _recorded(
     target: str, seed: int, planted: str, states: int | None, jobs: int | None, keep: Path | None, as_json: bool
 ) -> bool:
     """Record and judge; whether a state failed. The recording stays where it can be used again, if one did."""
-    from shardkv.tools.powercut.recording import BadTrace
+    from shardkv.tools.testkit.powercut.recording import BadTrace
     from tests.powercut.targets import make_recording
 
     try:
@@ -123,8 +123,8 @@ def _campaign(
     folder: Path, shown: Path, states: int | None, jobs: int | None, keep: Path | None, name: str | None, as_json: bool
 ) -> bool:
     """Judge the states of a recording and tell about it."""
-    from shardkv.tools.powercut.campaign import Survivors, campaign
-    from shardkv.tools.powercut.recording import BadTrace
+    from shardkv.tools.testkit.powercut.campaign import Survivors, campaign
+    from shardkv.tools.testkit.powercut.recording import BadTrace
     from tests.powercut.one_state import one_state
     from tests.powercut.targets import STATES, read
 

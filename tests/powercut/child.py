@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.powercut.campaign import PATIENCE_S
+from shardkv.tools.testkit.powercut.campaign import PATIENCE_S
 
 
 class Child:

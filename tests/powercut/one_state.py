@@ -3,7 +3,7 @@
 from pathlib import Path
 from time import monotonic
 
-from shardkv.tools.powercut.campaign import Recorded, Report, Survivors, _Batch, _by_kind, recoverers
+from shardkv.tools.testkit.powercut.campaign import Recorded, Report, Survivors, _Batch, _by_kind, recoverers
 
 
 def one_state(recorded: Recorded, *, seed: int, state: Survivors, keep: Path | None = None) -> Report:

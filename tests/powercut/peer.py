@@ -82,8 +82,8 @@ from shardkv.tools.cluster.remote.peer_calls import network, peer_status, peer_s
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import overlaid
 from shardkv.tools.inspect.read.verify import verify_peer
-from shardkv.tools.powercut.disk import BEGIN, Mark, Step, Talk
-from shardkv.tools.powercut.recording import BadTrace, strace_command
+from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, Step, Talk
+from shardkv.tools.testkit.powercut.recording import BadTrace, strace_command
 from tests.powercut.peer_load import CLUSTER, GID, SHARDS, Plan, die_with_parent, spec_of, value_of
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.powercut.disk import BEGIN, Mark, Step
+from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, Step
 from tests.powercut.store_load import TABLES, WHERE, Rows, contents, fill, stamp
 
 MAP_BYTES = 64 << 20

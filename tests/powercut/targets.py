@@ -16,8 +16,8 @@ from typing import Any
 
 import trio
 
-from shardkv.tools.powercut.campaign import Recorded, Witness
-from shardkv.tools.powercut.recording import MARKS_FILE, read_recording, record
+from shardkv.tools.testkit.powercut.campaign import Recorded, Witness
+from shardkv.tools.testkit.powercut.recording import MARKS_FILE, read_recording, record
 from tests.powercut.child import Child
 from tests.powercut.peer import RECORDED, PeerWitness, drive
 from tests.powercut.peer_load import GID

@@ -34,11 +34,11 @@ from shardkv.raftlog.net.life import ALIVE, MOVING
 from shardkv.raftlog.storage import LOG_TABLES, index_key, read_hard, write_hard
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.powercut.disk import END
+from shardkv.tools.testkit.powercut.disk import END
 from tests.powercut.peer import PeerWitness, check, number_of
 from tests.powercut.peer_load import CLUSTER, GID, spec_of, value_of
 from tests.support.powercut import powercut
-from tests.tools.powercut.tape import Tape
+from tests.tools.testkit.powercut.tape import Tape
 
 ME, OTHER, CLIENT = 0, 1, 9
 

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.powercut.campaign import Recoverers, Task, recoverers
-from shardkv.tools.powercut.disk import Contents, Tree
+from shardkv.tools.testkit.powercut.campaign import Recoverers, Task, recoverers
+from shardkv.tools.testkit.powercut.disk import Contents, Tree
 from tests.powercut.__main__ import powercut as command
 from tests.powercut.child import Child
 from tests.powercut.planted import STORE

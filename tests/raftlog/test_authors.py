@@ -6,9 +6,9 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.machine import Operation, decode_operations, encode_operations, operation_of
-from shardkv.tools.sim.checks import check_peers, settle
-from shardkv.tools.sim.group import start_group
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
+from shardkv.tools.testkit.sim_cluster.group import start_group
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.raft_groups import stored
 
 ID = bytes(range(8))

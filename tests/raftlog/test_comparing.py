@@ -12,8 +12,8 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.rsm import EVERY
 from shardkv.raftlog.types import ZERO, LogId, Member, Membership
 from shardkv.store.records import u16
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -13,8 +13,8 @@ from shardkv.errors import Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.membership import DiskIds, DiskWasLost, next_disk_ids
 from shardkv.raftlog.types import Mode
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 def client_of(world: SimWorld, group: SimGroup, name: str = "client") -> Client:

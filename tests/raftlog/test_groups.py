@@ -24,10 +24,10 @@ from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
 from shardkv.raftlog.reads import SLICE, SLICE_S
 from shardkv.raftlog.storage import read_slot
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.group import SimGroup, SimPeer, server_name
-from shardkv.tools.sim.network import SimRequest
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer, server_name
+from shardkv.tools.testkit.sim_cluster.network import SimRequest
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.raft_groups import client
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -549,7 +549,7 @@ def test_a_group_elects_a_leader_and_keeps_it_though_a_commit_takes_longer_than_
 
 
 TRACE = """
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.scenarios.availability import raft_peer_down_5d
 from tests.scenarios.sharded_lab import KVRAFT_3
 

@@ -18,9 +18,9 @@ from shardkv.raftlog.state import Progress
 from shardkv.raftlog.storage import HARD_COPY, index_key
 from shardkv.raftlog.types import Mode, ReplacementRefused
 from shardkv.store.engine import EngineFenced
-from shardkv.tools.sim.group import SimGroup, server_name
-from shardkv.tools.sim.watch import Watch
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
+from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.raft_groups import SMALL, client, disk, put_some, whole
 
 pytestmark = pytest.mark.virtual

@@ -29,9 +29,9 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId, Member, Membership
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, read_stamp, write_stamp
-from shardkv.tools.sim.checks import check_peers, settle
-from shardkv.tools.sim.group import start_group
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
+from shardkv.tools.testkit.sim_cluster.group import start_group
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 OLD = Membership((Member(0, 1),), level=1)
 NEW = replace(OLD, level=2)

@@ -9,9 +9,9 @@ from shardkv.peer.raft_replica import health
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.member_changes import add_member
 from shardkv.raftlog.types import LEVEL, Member
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.raft_groups import client
 
 pytestmark = pytest.mark.virtual

@@ -15,9 +15,9 @@ from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.member_rules import add_learner, is_stranger
 from shardkv.raftlog.storage import EMPTY
 from shardkv.raftlog.types import NEAR, Addition, LogId, Member, Membership
-from shardkv.tools.sim.checks import check_peers
-from shardkv.tools.sim.group import start_group
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.checks import check_peers
+from shardkv.tools.testkit.sim_cluster.group import start_group
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.raftlog.lone_core import needed_incarnation
 
 

@@ -8,9 +8,9 @@ from shardkv.client.in_flight import call_each
 from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
 from shardkv.raftlog.rsm import REPEATS_BYTES, REPEATS_KEPT, Repeats
 from shardkv.raftlog.state import RaftConfig
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -26,9 +26,9 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.sim.group import SimGroup, server_name
-from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.raftlog.script_runner import Script
 
 pytestmark = pytest.mark.virtual

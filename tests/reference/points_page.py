@@ -3,7 +3,7 @@
 from itertools import groupby
 from pathlib import Path
 
-from shardkv.tools.harness.crash_points import points
+from shardkv.tools.testkit.harness.crash_points import points
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/testing/crash-points.md"
 HEAD = "| points | the step |\n|---|---|\n"

@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from shardkv.testing import HistoryBroken, Op, check_history
-from shardkv.tools.checker.history import to_line
 from shardkv.tools.cli.main import cli
 from shardkv.tools.legacy.versions import OldVersionedModel
+from shardkv.tools.testkit.history.history import to_line
 from tests.support.release_programs import blocks
 
 pytestmark = pytest.mark.real_starts

@@ -24,7 +24,7 @@ from write_data import Writer, cli, rows
 
 import shardkv
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.harness.snapshots import snapshot_processes
+from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 
 CONTROLLER, AFTER_A_PAGE = "server-0-0", "move.copy.done=kill"
 COUNTING = """

@@ -6,8 +6,8 @@ from collections.abc import Awaitable
 
 import trio
 
-from shardkv.tools.sim.cluster import SimController
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.cluster import SimController
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import ends_within, require, stays_open
 from tests.scenarios.sharded_lab import Lab5, Scenario, StoreKind
 

@@ -8,7 +8,7 @@ from time import process_time
 from typing import Any
 
 from shardkv.errors import leaves
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios import kvraft, kvsrv, raft, rsm
 from tests.scenarios.availability import LAB_5D
 from tests.scenarios.challenges import CHALLENGES

@@ -11,7 +11,7 @@ import trio
 from shardkv.client.api import Client
 from shardkv.config import ShardConfig
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import ends_within, require
 from tests.scenarios.sharded_lab import Lab5, Scenario, StoreKind
 

@@ -15,9 +15,9 @@ import trio
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import Lab, LabClient, ends_within, require
 from tests.scenarios.raft_lab import PLAIN_LIMITS, SNAPSHOT_LIMITS, log_bytes_of
 

@@ -14,9 +14,9 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.store.memory_engine import MemoryDisk
-from shardkv.tools.sim.cluster import SimKvServer
-from shardkv.tools.sim.network import RELIABLE, UNRELIABLE, SimNetwork
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.cluster import SimKvServer
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE, SimNetwork
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import Lab, LabClient, require
 
 RACE_S = 1.0

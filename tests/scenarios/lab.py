@@ -18,11 +18,11 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.errors import Maybe, NoKey, VersionMismatch
-from shardkv.tools.checker.history import History
-from shardkv.tools.checker.linearizability import judge
-from shardkv.tools.sim.cluster import SimKvServer
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.history.history import History
+from shardkv.tools.testkit.history.linearizability import judge
+from shardkv.tools.testkit.sim_cluster.cluster import SimKvServer
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 T = TypeVar("T")
 

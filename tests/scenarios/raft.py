@@ -10,10 +10,10 @@ from functools import partial
 
 import trio
 
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import require
 from tests.scenarios.raft_lab import MAX_LOG_BYTES, RaftLab
-from tests.tools.sim.lab_networks import LONG_REORDERING
+from tests.tools.testkit.sim_cluster.lab_networks import LONG_REORDERING
 
 ELECTION_S = 1.0
 """The labs' RaftElectionTimeout."""

@@ -19,11 +19,11 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u64
-from shardkv.tools.sim.group import SimGroup, server_name
-from shardkv.tools.sim.network import UNRELIABLE, NetConditions
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
+from shardkv.tools.testkit.sim_cluster.network import UNRELIABLE, NetConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import Lab, require
-from tests.tools.sim.lab_networks import LONG_DELAYS
+from tests.tools.testkit.sim_cluster.lab_networks import LONG_DELAYS
 
 COMMANDS, COUNT = "commands", "count"
 MAX_LOG_BYTES = 2000

@@ -19,7 +19,7 @@ from shardkv.raftlog.machine import (
     plain,
 )
 from shardkv.store.engine import ReadTxn, WriteTxn
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import ends_within, require
 from tests.scenarios.raft_lab import RaftLab
 

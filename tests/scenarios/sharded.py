@@ -15,9 +15,9 @@ from shardkv.client.api import Client
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.tools.sim.cluster import SimController
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.cluster import SimController
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.lab import ends_within, require, stays_open
 from tests.scenarios.sharded_lab import GROUP_DELAY_S, GROUPS, KEYS, Lab5, Scenario, StoreKind, lab_key, with_clients
 

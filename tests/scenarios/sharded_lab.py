@@ -16,10 +16,10 @@ from shardkv.client.api import Client
 from shardkv.config import NSHARDS, ShardConfig, shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.tools.sim.cluster import SimCluster, SimKvServer
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, SimKvServer
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.ctrler.changes import change_config_to
 from tests.scenarios.lab import Lab, LabClient, ends_within, require
 from tests.scenarios.raft_lab import log_bytes_of

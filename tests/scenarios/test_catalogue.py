@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.tools.sim.network import NetConditions, SimHost, SimNetwork
+from shardkv.tools.testkit.sim_cluster.network import NetConditions, SimHost, SimNetwork
 from tests.scenarios.catalogue import FAULT_FREE, entries, play
 
 pytestmark = pytest.mark.virtual

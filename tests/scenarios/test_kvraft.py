@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.kvraft import PARAMS, SCENARIOS, Scenario
 from tests.scenarios.lab import play_in_world
 

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.store.engine import CorruptRecord
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.kvsrv import SrvLab
 from tests.scenarios.lab import ScenarioFailed, play_in_world
 from tests.scenarios.raft_lab import RaftLab

@@ -8,7 +8,7 @@ import itertools
 
 import pytest
 
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from tests.scenarios.availability import LAB_5D
 from tests.scenarios.challenges import CHALLENGES
 from tests.scenarios.lab import play_in_world

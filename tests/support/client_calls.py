@@ -12,8 +12,8 @@ import trio
 
 import shardkv
 from shardkv.client.api import Client
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 CALLS: list[tuple[str, tuple[Any, ...], dict[str, Any], Any]] = [
     ("put", ("k", b"v"), {}, 1),

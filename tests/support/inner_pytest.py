@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import HostCrashed, NotSimulated, World
-from shardkv.tools.simnet.sweeps.sweep import Ending, Sweep
+from shardkv.tools.testkit.world.sweeps.sweep import Ending, Sweep
 from tests.tools.installed import WITHOUT_HYPOTHESIS
 
 

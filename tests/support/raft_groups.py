@@ -9,8 +9,8 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.storage import read_entries
 from shardkv.raftlog.types import EntryKind, Mode
 from shardkv.store.memory_engine import MemoryDisk
-from shardkv.tools.sim.group import SimGroup, server_name
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 SMALL = NodeLimits(log_bytes=2_000, keep_bytes=500, flush_idle_s=0.1)
 

@@ -19,8 +19,8 @@ from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.replies import Reply
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 class Operator:

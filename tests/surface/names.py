@@ -43,7 +43,10 @@ NAMED = {
 }
 """Classes of which the pages name only these members."""
 
-MOVED = {f"shardkv.raftlog.net.sim.{name}": f"shardkv.tools.sim.network.{name}" for name in ("SimHost", "SimNetwork")}
+MOVED = {
+    f"shardkv.raftlog.net.sim.{name}": f"shardkv.tools.testkit.sim_cluster.network.{name}"
+    for name in ("SimHost", "SimNetwork")
+} | {"shardkv.tools.sim.group.SimPeer": "shardkv.tools.testkit.sim_cluster.group.SimPeer"}
 """Where these are today. Programs get their objects from a `SimWorld`; no page says how to import them."""
 
 PROTOCOLS = {f"__{name}__" for name in "enter exit aenter aexit iter aiter next anext call bool len getitem".split()}  # noqa: SIM905

@@ -7,9 +7,9 @@ import pytest
 
 from shardkv.tools.chaos.faults import UnknownFault, chosen_faults
 from shardkv.tools.common.fault_names import SAME, kinds_in
-from shardkv.tools.sim.faults import FAULTS as OF_CLUSTERS
-from shardkv.tools.simnet.faults import FAULTS as OF_WORLDS
-from shardkv.tools.simnet.faults import USUAL
+from shardkv.tools.testkit.sim_cluster.faults import FAULTS as OF_CLUSTERS
+from shardkv.tools.testkit.world.faults import FAULTS as OF_WORLDS
+from shardkv.tools.testkit.world.faults import USUAL
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/faults.md").read_text().partition("\n## ")[0]
 ROWS = [[cell.strip(" `") for cell in row.split("|")[1:-1]] for row in re.findall(r"(?m)^\| `.*", PAGE)]

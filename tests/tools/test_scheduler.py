@@ -5,7 +5,7 @@ import trio
 
 from shardkv.testing import World
 from shardkv.tools.common.scheduler import UnknownTrio, seeded_scheduler
-from shardkv.tools.sim.world import Simulation
+from shardkv.tools.testkit.sim_cluster.world import Simulation
 
 
 def order(seed: int) -> list[int]:

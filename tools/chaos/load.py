@@ -27,11 +27,18 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.chaos.servers import MISTAKES, SystemClient
 from shardkv.tools.chaos.system import System
-from shardkv.tools.checker.history import NOT_TOLD, History, Op, to_line
-from shardkv.tools.checker.linearizability import judge
-from shardkv.tools.checker.search import Model, Verdict
-from shardkv.tools.checker.watchers_and_holders import PREFIX, Holders, RecipeBroken, Watcher, flood, replace_item
-from shardkv.tools.machines.client import CommandClient
+from shardkv.tools.testkit.history.history import NOT_TOLD, History, Op, to_line
+from shardkv.tools.testkit.history.linearizability import judge
+from shardkv.tools.testkit.history.search import Model, Verdict
+from shardkv.tools.testkit.history.watchers_and_holders import (
+    PREFIX,
+    Holders,
+    RecipeBroken,
+    Watcher,
+    flood,
+    replace_item,
+)
+from shardkv.tools.testkit.state_machines.client import CommandClient
 
 BLOCKED_S = 0.5
 """An operation that takes longer than this counts as blocked, in seconds."""

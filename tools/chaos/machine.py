@@ -13,7 +13,7 @@ from shardkv.raftlog.machine import StateMachine
 from shardkv.tools.chaos.cluster import ChaosCluster, ShardkvSystem
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.machines.machine_cluster import RunsMachine, equal_states
+from shardkv.tools.testkit.state_machines.machine_cluster import RunsMachine, equal_states
 
 
 class MachineCluster(RunsMachine, ChaosCluster):

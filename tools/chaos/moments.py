@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from shardkv.tools.chaos.nemesis import Band
-from shardkv.tools.checker.history import FOREVER
-from shardkv.tools.checker.search import EXPLAINED, Verdict, headline
+from shardkv.tools.testkit.history.history import FOREVER
+from shardkv.tools.testkit.history.search import EXPLAINED, Verdict, headline
 
 STEPS_SHOWN = 5
 

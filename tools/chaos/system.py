@@ -21,8 +21,8 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
-from shardkv.tools.checker.search import Model
 from shardkv.tools.cluster.processes import POLL_S, ProcessError, is_listening, last_line
+from shardkv.tools.testkit.history.search import Model
 
 T = TypeVar("T")
 

@@ -15,8 +15,8 @@ from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, war
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
-    from shardkv.tools.checker.history import Op
-    from shardkv.tools.checker.search import KeyVerdict, Model, Verdict
+    from shardkv.tools.testkit.history.history import Op
+    from shardkv.tools.testkit.history.search import KeyVerdict, Model, Verdict
 
 UNKNOWN = 4
 
@@ -72,7 +72,7 @@ def check(
     --json: one object: verdict operations answers (how many were checked) keys seconds failed ([{key verdict explained ops
     stuck conflict why}]) old_rule (true if it passes only without --strict).
     """
-    from shardkv.tools.checker.picture import picture
+    from shardkv.tools.testkit.history.picture import picture
 
     if jumps and name != "versioned":
         fail(f"--jumps is for keys with versions, not for --model {name}", USAGE)
@@ -118,7 +118,7 @@ def _without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
 
 
 def _as_json(key: KeyVerdict) -> dict[str, Any]:
-    from shardkv.tools.checker.history import text_of
+    from shardkv.tools.testkit.history.history import text_of
 
     return {
         "key": text_of(key.key),
@@ -132,7 +132,7 @@ def _as_json(key: KeyVerdict) -> dict[str, Any]:
 
 
 def _tell(verdict: Verdict, ops: list[Op], model: Model, answers: int, seconds: float) -> None:
-    from shardkv.tools.checker.search import headline, reasons
+    from shardkv.tools.testkit.history.search import headline, reasons
 
     for key in verdict.failed:
         click.echo(headline(key))
@@ -167,8 +167,8 @@ def _by_old_rule(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdi
 
 def _read(history: Path, model: Model, by_key: bool) -> list[Op]:
     """The operations of the file."""
-    from shardkv.tools.checker.history import BadHistory
-    from shardkv.tools.checker.history_file import read_any, text_in
+    from shardkv.tools.testkit.history.history import BadHistory
+    from shardkv.tools.testkit.history.history_file import read_any, text_in
     from shardkv.user_files import BadText
 
     try:
@@ -185,8 +185,8 @@ def _read(history: Path, model: Model, by_key: bool) -> list[Op]:
 
 def model_of(name: str, initial: str | None, options: dict[str, Any]) -> Model:
     """The model of this name, or of this MODULE:CLASS."""
-    from shardkv.tools.checker.models import MODELS
-    from shardkv.tools.checker.search import Model
+    from shardkv.tools.testkit.history.models import MODELS
+    from shardkv.tools.testkit.history.search import Model
 
     if ":" not in name and name not in MODELS:
         fail(f"--model {name}: it is one of {', '.join(MODELS)}, or MODULE:CLASS", USAGE)

@@ -19,7 +19,7 @@ from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
-    from shardkv.tools.powercut.campaign import Recorded, Report
+    from shardkv.tools.testkit.powercut.campaign import Recorded, Report
 
 WITHIN_REACH = 100_000
 """So many states can be checked in an hour or two."""
@@ -56,9 +56,9 @@ def powercut(
     --json: target seed steps candidates looked distinct recovered kinds covered seconds failures points complete gaps; a
     failure has state wrong owed lost kept check.
     """
-    from shardkv.tools.powercut.campaign import campaign
-    from shardkv.tools.powercut.program import CheckFails, named, not_copied, record_program
-    from shardkv.tools.powercut.recording import BadTrace
+    from shardkv.tools.testkit.powercut.campaign import campaign
+    from shardkv.tools.testkit.powercut.program import CheckFails, named, not_copied, record_program
+    from shardkv.tools.testkit.powercut.recording import BadTrace
 
     checker = shlex.split(check)
     if not checker:
@@ -98,7 +98,7 @@ def progress(wanted: int) -> Any:
 
 
 def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None:
-    from shardkv.tools.powercut.campaign import combinations
+    from shardkv.tools.testkit.powercut.campaign import combinations
 
     row = report.as_json()
     for failure in row["failures"]:

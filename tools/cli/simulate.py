@@ -19,8 +19,8 @@ from shardkv.tools.common.failure import fail
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
-    from shardkv.tools.swarm.campaign import Report
-    from shardkv.tools.swarm.run import Outcome
+    from shardkv.tools.simulate.campaign import Report
+    from shardkv.tools.simulate.run import Outcome
 
 VIOLATION, NO_CONVERGENCE, CRASH, DIFFERS = 1, 5, 6, 7
 _CODES = {"violation": VIOLATION, "no convergence": NO_CONVERGENCE, "crash": CRASH}
@@ -73,7 +73,7 @@ def simulate(
         return
     if events or html is not None:
         fail("--events and --html go with --seed", 2)
-    from shardkv.tools.swarm.campaign import campaign
+    from shardkv.tools.simulate.campaign import campaign
 
     start = secrets.randbelow(1 << 40) if minutes is not None else first
     count = None if minutes is not None else seeds or 20
@@ -93,8 +93,8 @@ def simulate(
 
 
 def _one(seed: int, invariants: bool, events: bool, html: Path | None, as_json: bool) -> None:
-    from shardkv.tools.swarm.run import play
-    from shardkv.tools.swarm.story import Story
+    from shardkv.tools.simulate.run import play
+    from shardkv.tools.simulate.story import Story
 
     story = Story(on_line=click.echo if events else None)
     outcome = play(seed, invariants=invariants, story=story.attach)

@@ -28,7 +28,7 @@ class ProcessTrap:
         self._since = process.log_file.stat().st_size if process.log_file.exists() else 0
 
     def has_struck(self) -> bool:
-        """See `shardkv.tools.harness.crash_points.Trap`."""
+        """See `shardkv.tools.testkit.harness.crash_points.Trap`."""
         events = self.process.events(self._since)
         return any(event.get("event") == "failpoint" and event.get("point") == self.point for event in events)
 

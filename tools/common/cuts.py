@@ -5,7 +5,7 @@ network takes its cuts from here: the simulation (`shardkv simulate`), chaos wit
 users' tests. This module chooses the links, and `CutLinks` holds them for both simulated networks.
 
 To add a kind, write a function that draws it, and a `Cut` with its name and description in `CUTS`. Chaos and users'
-tests then have it. The simulation also needs a function in `shardkv.tools.swarm.faults`, which says how often it comes.
+tests then have it. The simulation also needs a function in `shardkv.tools.simulate.faults`, which says how often it comes.
 """
 
 from __future__ import annotations

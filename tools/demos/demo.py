@@ -44,11 +44,11 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
-from shardkv.tools.harness.snapshots import snapshot_processes
 from shardkv.tools.inspect.ask.reader import ask, peer_info
 from shardkv.tools.inspect.judge.timeline import Event, place_crash
 from shardkv.tools.inspect.judge.verdict import findings, judge
 from shardkv.tools.inspect.show.verdict_page import traces_of, verdict_page
+from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 from shardkv.user_files import write_private
 
 KEYS = 60

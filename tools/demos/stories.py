@@ -26,10 +26,10 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import seal
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.group import SimGroup, server_name
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 # --- damage in a directory -------------------------------------------------------------------------------------------
 

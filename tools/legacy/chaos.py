@@ -15,7 +15,7 @@ from shardkv.tools.chaos.outcome import ChaosPlan
 from shardkv.tools.chaos.system import System
 from shardkv.tools.cluster import local as cluster
 from shardkv.tools.legacy.names import layout_fields
-from shardkv.tools.machines.client import CommandClient
+from shardkv.tools.testkit.state_machines.client import CommandClient
 
 
 @dataclass(frozen=True)

@@ -21,15 +21,23 @@ TOP = ("tools", "store", "raftlog", "ctrler")
 MOVED = {
     "ctrler.clerk": "ctrler.api",
     "raftlog.net.tcp": "raftlog.net.tcp_client",
-    "raftlog.net.sim": "tools.sim.network",
-    "tools.chaos.machine_peer": "tools.machines.machine_peer",
+    "raftlog.net.sim": "tools.testkit.sim_cluster.network",
+    "tools.chaos.machine_peer": "tools.testkit.state_machines.machine_peer",
     "tools.cluster": "tools.cluster.local",
     "tools.layout": "tools.cluster.local",
     "tools.proxy.local": "tools.proxy",
-    "tools.pytest_plugin.processes": "tools.harness.process_cluster",
+    "tools.pytest_plugin.processes": "tools.testkit.harness.process_cluster",
     "tools.pytest_plugin.sim": "tools.legacy.sim",
 }
-"""Old modules, and where they are in `shardkv` today. All others have the same name there."""
+"""Old modules, and where they are in `shardkv` today."""
+
+MOVED_PACKAGES = {
+    "tools.checker": "tools.testkit.history",
+    "tools.powercut": "tools.testkit.powercut",
+    "tools.sim": "tools.testkit.sim_cluster",
+    "tools.swarm": "tools.simulate",
+}
+"""Old packages that have moved with their modules. All other modules have the same name in `shardkv`."""
 
 NAMES = {
     "ctrler.clerk": {"ControllerClerk": "ctrler.api:ControllerClient"},
@@ -55,13 +63,16 @@ NAMES = {
     },
     "tools.layout": {"Layout": "tools.legacy.chaos:Layout"},
     "tools.proxy": {"WayCount": "tools.proxy:LinkCount"},
-    "tools.sim.world": {"World": "tools.sim.world:SimWorld"},
+    "tools.sim.world": {"World": "tools.testkit.sim_cluster.world:SimWorld"},
 }
 """By old module: its names that today's module lacks or uses for something else, and where they are in `shardkv`."""
 
 
 def todays_name(old: str) -> str:
     """The module that has the members of an old one."""
+    for package, today in MOVED_PACKAGES.items():
+        if f"{old}.".startswith(f"{package}."):
+            return f"shardkv.{today}{old.removeprefix(package)}"
     return f"shardkv.{MOVED.get(old, old)}"
 
 

@@ -8,11 +8,11 @@ from typing import Any
 from shardkv.raftlog.machine import OperationOutcome, plain
 from shardkv.tools.common.cuts import Cut, between
 from shardkv.tools.legacy.machine import OLD_SUBMIT, adapted, old_outcome
-from shardkv.tools.sim import checks, client, faults
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.group import SimGroup, start_group
-from shardkv.tools.sim.world import Simulation as Simulation
-from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.testkit.sim_cluster import checks, client, faults
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, start_group
+from shardkv.tools.testkit.sim_cluster.world import Simulation as Simulation
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 _ALONE = Cut("cut", "one peer is cut off from everybody", lambda hosts, rng: between([hosts.peer], hosts.everybody))
 _FAULTS = {

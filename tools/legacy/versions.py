@@ -10,9 +10,18 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 
-from shardkv.tools.checker.history import Op
-from shardkv.tools.checker.linearizability import MISSING, State, VersionedModel, VersionedSearch
-from shardkv.tools.checker.search import IMPOSSIBLE, Impossible, Node, Place, Search, Sorted, Verdict, with_one_more
+from shardkv.tools.testkit.history.history import Op
+from shardkv.tools.testkit.history.linearizability import MISSING, State, VersionedModel, VersionedSearch
+from shardkv.tools.testkit.history.search import (
+    IMPOSSIBLE,
+    Impossible,
+    Node,
+    Place,
+    Search,
+    Sorted,
+    Verdict,
+    with_one_more,
+)
 
 
 def judge_by_old_rule(ops: Sequence[Op], model: VersionedModel, today: Verdict, steps_max: int) -> Verdict:

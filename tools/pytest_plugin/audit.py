@@ -1,4 +1,4 @@
-"""Fail a test in which a peer has recovered wrongly, and count the audited restarts (`shardkv.tools.audit`)."""
+"""Fail a test in which a peer has recovered wrongly, and count the audited restarts (`shardkv.tools.testkit.audit`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from shardkv.tools.pytest_plugin.items import state_if_any, state_of
 
 if TYPE_CHECKING:
-    from shardkv.tools.audit.results import Results
+    from shardkv.tools.testkit.audit.results import Results
 
 RESTARTS = "shardkv_restarts"
 """The attribute of a test's last report with its counts. Unlike the test's state, a report comes back from xdist."""

@@ -1,4 +1,5 @@
-"""The marker `sim_cluster_sweep`: a test runs again for each crash of its cluster (`shardkv.tools.sim.point_sweep`).
+"""The marker `sim_cluster_sweep`: a test runs again for each crash of its cluster
+(`shardkv.tools.testkit.sim_cluster.point_sweep`).
 
 As with `sim_sweep`, those runs are not reported. pytest then runs the test as usual, with the first crash that failed if
 there is one. The hooks of `shardkv.tools.pytest_plugin.sweep` report the verdict.
@@ -16,8 +17,8 @@ from shardkv.tools.pytest_plugin.options import given, spelled
 from shardkv.tools.pytest_plugin.replay import replay
 
 if TYPE_CHECKING:
-    from shardkv.tools.sim.point_sweep import PointSweep, Run
-    from shardkv.tools.simnet.sweeps.sweep import Ending
+    from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, Run
+    from shardkv.tools.testkit.world.sweeps.sweep import Ending
 
 NOT_TRIED = "no crash was tried"
 USAGE = (
@@ -33,7 +34,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
     marker = item.get_closest_marker("sim_cluster_sweep")
     if marker is None or item.config.getoption("setuponly", False):
         return
-    from shardkv.tools.sim.point_sweep import Crash, Run
+    from shardkv.tools.testkit.sim_cluster.point_sweep import Crash, Run
 
     state = state_of(item)
     if half_of(item).kind == "real":
@@ -66,7 +67,7 @@ def _is_stacked(item: pytest.Item) -> bool:
 
 def _sweep_of(marker: Any) -> PointSweep | None:
     """None if the marker has wrong arguments."""
-    from shardkv.tools.sim.point_sweep import MOST_CRASHES, PointSweep
+    from shardkv.tools.testkit.sim_cluster.point_sweep import MOST_CRASHES, PointSweep
 
     points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", MOST_CRASHES)
     points = points if isinstance(points, list | tuple) and points else [points]
@@ -83,7 +84,7 @@ def _sweep_of(marker: Any) -> PointSweep | None:
 
 
 def _swept(item: pytest.Item, sweep: PointSweep) -> Verdict:
-    from shardkv.tools.sim.point_sweep import Run
+    from shardkv.tools.testkit.sim_cluster.point_sweep import Run
 
     state = state_of(item)
     reports: dict[Run, pytest.TestReport] = {}

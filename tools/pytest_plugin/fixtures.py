@@ -18,12 +18,12 @@ from shardkv.tools.pytest_plugin.options import given, seeds_of
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
-    from shardkv.tools.audit.results import Results
-    from shardkv.tools.harness.process_cluster import ProcessCluster
-    from shardkv.tools.sim.both import ClusterFactory
-    from shardkv.tools.sim.world import Simulation
-    from shardkv.tools.simnet import World
-    from shardkv.tools.simnet.faults import Plan
+    from shardkv.tools.testkit.audit.results import Results
+    from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+    from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
+    from shardkv.tools.testkit.sim_cluster.world import Simulation
+    from shardkv.tools.testkit.world import World
+    from shardkv.tools.testkit.world.faults import Plan
 
 FIXTURES = ("shardkv_seed", "shardkv_sim", "shardkv_cluster", "shardkv_both", "world")
 
@@ -42,7 +42,7 @@ def shardkv_seed(request: pytest.FixtureRequest) -> int:
 def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[Simulation]:
     """`shardkv_sim(body)` runs `await body(world)` in a simulated world. For tests without `async`."""
     _check_trio()
-    from shardkv.tools.sim.world import Simulation
+    from shardkv.tools.testkit.sim_cluster.world import Simulation
 
     if inspect.iscoroutinefunction(request.function):
         text = "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
@@ -60,8 +60,8 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     """Starts clusters of real processes: `async with shardkv_cluster(groups=1) as cluster`, or `with` in a test without
     `async`. All processes end with the test, also if it fails. With `machine=Counter` the peers run your own state machine,
     and the cluster is a `ProcessGroup`."""
-    from shardkv.tools.harness.process_cluster import ProcessCluster
-    from shardkv.tools.machines.machine_cluster import ProcessGroup
+    from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+    from shardkv.tools.testkit.state_machines.machine_cluster import ProcessGroup
 
     made: list[ProcessCluster] = []
 
@@ -92,8 +92,8 @@ def shardkv_both(
         pytest.fail(why, False)
     _check_trio()
     from shardkv.raftlog.net.access import Role
-    from shardkv.tools.sim.both import ClusterFactory
-    from shardkv.tools.sim.tcp import TOKENS
+    from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
+    from shardkv.tools.testkit.sim_cluster.tcp import TOKENS
 
     factory = state.factory = ClusterFactory()
     factory._folder = tmp_path_factory.mktemp(f"{half_of(item).kind}-cluster-")  # `tmp_path` may go with its test
@@ -130,13 +130,13 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
 
 
 def _real_restarts(factory: ClusterFactory) -> Results | None:
-    from shardkv.tools.harness.process_cluster import ProcessCluster
+    from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
     return factory._cluster._audit.results() if isinstance(factory._cluster, ProcessCluster) else None
 
 
 def _new_world(item: pytest.Item, seed: int) -> World:
-    from shardkv.tools.simnet import World
+    from shardkv.tools.testkit.world import World
 
     state = state_of(item)
     plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
@@ -159,7 +159,7 @@ def _peers_down(world: World) -> list[str]:
 
 
 def _marked_plan(item: pytest.Item) -> Plan | None:
-    from shardkv.tools.simnet.faults import Fault, Plan
+    from shardkv.tools.testkit.world.faults import Fault, Plan
 
     marker = item.get_closest_marker("sim_world")
     if marker is None:

@@ -17,13 +17,13 @@ from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
 if TYPE_CHECKING:
     import pytest
 
-    from shardkv.tools.audit.results import Results
-    from shardkv.tools.sim.both import ClusterFactory
-    from shardkv.tools.sim.point_sweep import Run
-    from shardkv.tools.simnet import World
-    from shardkv.tools.simnet.faults import Plan
-    from shardkv.tools.simnet.sweeps.play import Play
-    from shardkv.tools.simnet.sweeps.sweep import Cause
+    from shardkv.tools.testkit.audit.results import Results
+    from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
+    from shardkv.tools.testkit.sim_cluster.point_sweep import Run
+    from shardkv.tools.testkit.world import World
+    from shardkv.tools.testkit.world.faults import Plan
+    from shardkv.tools.testkit.world.sweeps.play import Play
+    from shardkv.tools.testkit.world.sweeps.sweep import Cause
 
 FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
 HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")

@@ -1,4 +1,4 @@
-"""Tests with the fixture `world`: a simulated network (`shardkv.tools.simnet`) for asynchronous tests.
+"""Tests with the fixture `world`: a simulated network (`shardkv.tools.testkit.world`) for asynchronous tests.
 
     async def test_x(world): ...
 
@@ -28,7 +28,7 @@ from shardkv.tools.pytest_plugin.options import given, second_name
 
 if TYPE_CHECKING:
     from shardkv.tools.pytest_plugin.network_page import Event
-    from shardkv.tools.simnet import World
+    from shardkv.tools.testkit.world import World
 
 OTHER_MARKS = ("trio", "anyio", "asyncio")
 """By these marks other plugins recognize their tests."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from shardkv.tools.common.page import BAD, Axis, Grid, Kind, Lane, Lanes, Page, Span
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet import Host, World
+    from shardkv.tools.testkit.world import Host, World
 
 Event = tuple[str, float, str, str, bytes]
 """What a world's trace logs: kind, time, source, target, data. A note has its text as the source, and no target."""

@@ -40,7 +40,7 @@ def seed_range(text: str) -> range:
 
 
 def crash_points(text: str) -> str:
-    """Check a choice of crash points. The losses and faults are those of `simnet`, which must not be imported yet."""
+    """Check a choice of crash points. The losses and faults are those of `testkit.world`, which must not be imported yet."""
     cut = "[1-9][0-9]*:(lost|kept|torn[123]|state[1-9][0-9]*)"
     fault = "f?[1-9][0-9]*:(reset|silent-links|clogged-links|unreachable|dns-error|cancel|kill|pause)"
     if not re.fullmatch(f"all|none|{cut}(,{cut})?|{fault}", text):
@@ -52,7 +52,7 @@ def crash_points(text: str) -> str:
 
 
 def cluster_crash(text: str) -> str:
-    """Check the text of a `shardkv.tools.sim.point_sweep.Crash`."""
+    """Check the text of a `shardkv.tools.testkit.sim_cluster.point_sweep.Crash`."""
     if not re.fullmatch("server-[0-9]+-[0-9]+:[a-z.]+:[1-9][0-9]{0,8}(:group)?", text):
         raise ArgumentTypeError(f"{text!r} is not PEER:POINT:OCCURRENCE[:group], like server-0-1:move.freeze.done:2")
     return text

@@ -10,7 +10,7 @@ import pytest
 from shardkv.tools.pytest_plugin.items import state_of
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.sweeps.sweep import Ending
+    from shardkv.tools.testkit.world.sweeps.sweep import Ending
 
 
 def replay(item: Any) -> tuple[Ending, pytest.TestReport | None]:
@@ -20,7 +20,7 @@ def replay(item: Any) -> tuple[Ending, pytest.TestReport | None]:
     """
     from _pytest.runner import CallInfo
 
-    from shardkv.tools.simnet.sweeps.sweep import Ending
+    from shardkv.tools.testkit.world.sweeps.sweep import Ending
 
     state, ending, properties = state_of(item), Ending(), list(item.user_properties)
     failed, state.reported = None, False
@@ -48,7 +48,7 @@ def fails_softly(report: pytest.TestReport) -> bool:
 
 
 def _ending(raised: Any, report: pytest.TestReport) -> Ending:
-    from shardkv.tools.simnet.sweeps.sweep import Ending, is_timeout
+    from shardkv.tools.testkit.world.sweeps.sweep import Ending, is_timeout
 
     if raised is not None and raised.errisinstance(pytest.skip.Exception):
         return Ending(skipped=True)

@@ -1,6 +1,6 @@
 """The option `--shrink`: the smallest world in which a test still fails, as a test of its own.
 
-A failing test is played again and again, each time with fewer random faults and hosts (`shardkv.tools.simnet.faults`).
+A failing test is played again and again, each time with fewer random faults and hosts (`shardkv.tools.testkit.world.faults`).
 What pytest then reports is the failure in the smallest world. That world is written into a new file beside the test, with
 the marker `sim_world`.
 """
@@ -22,7 +22,7 @@ from shardkv.tools.pytest_plugin.network import runs_in_world
 from shardkv.tools.pytest_plugin.options import given
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.faults import Plan
+    from shardkv.tools.testkit.world.faults import Plan
 
 SECONDS = 60.0
 """How long a smaller world is looked for."""
@@ -62,7 +62,7 @@ def _shrunk(
     item: pytest.Function, nextitem: pytest.Item | None, reports: list[pytest.TestReport], failure: tuple[Any, ...]
 ) -> list[pytest.TestReport]:
     """The reports of the smallest world, with the place of the new test."""
-    from shardkv.tools.simnet.faults import Plan, smallest
+    from shardkv.tools.testkit.world.faults import Plan, smallest
 
     state = state_of(item)
     if (world := state.world) is None:

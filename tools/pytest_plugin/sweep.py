@@ -1,4 +1,4 @@
-"""The marker `sim_sweep`: a test in a world is played for every point and fault (`shardkv.tools.simnet.sweeps.sweep`).
+"""The marker `sim_sweep`: a test in a world is played for every point and fault (`shardkv.tools.testkit.world.sweeps.sweep`).
 
 Those plays are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is one.
 So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one play.
@@ -19,8 +19,8 @@ from shardkv.tools.pytest_plugin.options import given, spelled
 from shardkv.tools.pytest_plugin.replay import fails_softly, replay
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.sweeps.play import Play
-    from shardkv.tools.simnet.sweeps.sweep import Cause, Ending
+    from shardkv.tools.testkit.world.sweeps.play import Play
+    from shardkv.tools.testkit.world.sweeps.sweep import Cause, Ending
 
 MARKER = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
@@ -76,7 +76,7 @@ def _named_kinds(marker: Any) -> list[Any]:
 def _kinds_of(marker: Any) -> tuple[str, ...]:
     """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the kinds
     that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
-    from shardkv.tools.simnet.sweeps.play import swept_kinds
+    from shardkv.tools.testkit.world.sweeps.play import swept_kinds
 
     if not (named := _named_kinds(marker)) or not all(isinstance(kind, str) for kind in named):
         raise ValueError('`kinds` is a list of names, such as ["connections", "cancel"]')
@@ -97,8 +97,8 @@ def _is_right(marker: Any) -> bool:
 
 
 def _swept(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> Verdict:
-    from shardkv.tools.simnet.sweeps.play import Cut, Play
-    from shardkv.tools.simnet.sweeps.sweep import Sweep
+    from shardkv.tools.testkit.world.sweeps.play import Cut, Play
+    from shardkv.tools.testkit.world.sweeps.sweep import Sweep
 
     state, points = state_of(item), given(item.config, "--sim-points")
     if points not in (None, "all"):
@@ -145,7 +145,7 @@ def _play_unreported(item: pytest.Item, failed: dict[Play, pytest.TestReport], p
 
 def _playing() -> Any:
     """What the worlds of this process have in common. None if no test has imported them."""
-    return getattr(sys.modules.get("shardkv.tools.simnet.base.current"), "playing", None)
+    return getattr(sys.modules.get("shardkv.tools.testkit.world.base.current"), "playing", None)
 
 
 def _of_check_crashes() -> str:

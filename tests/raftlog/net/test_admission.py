@@ -10,7 +10,7 @@ from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import HandshakeRefused, dial
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.tools.sim.tcp import ACCESS, TOKENS
+from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
 from tests.raftlog.net.worlds import CLUSTER, GID, Requests
 
 REQUEST = encode_batch([encode_request(1, 1, [])])[0]

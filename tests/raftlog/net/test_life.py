@@ -31,8 +31,8 @@ from shardkv.raftlog.net.life import SILENT, SILENT_ROUNDS
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.tools.sim.tcp import ACCESS, TOKENS
-from shardkv.tools.simnet import LinkConditions, World
+from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
+from shardkv.tools.testkit.world import LinkConditions, World
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests
 from tests.support.peers import told_by
 

@@ -12,8 +12,8 @@ from shardkv.raftlog.net.base import CallFailed, Unresolved
 from shardkv.raftlog.net.resolver import FALLBACK_S, LOOKUP_S, Resolver, connect_to_any
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.tools.sim.tcp import ACCESS, TOKENS
-from shardkv.tools.simnet.net.names import Names
+from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
+from shardkv.tools.testkit.world.net.names import Names
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox
 
 

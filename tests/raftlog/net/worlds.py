@@ -30,8 +30,8 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cluster.files.settings import certificate_files
-from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
-from shardkv.tools.simnet.base.virtual_time import run_virtual
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
+from shardkv.tools.testkit.world.base.virtual_time import run_virtual
 
 CLUSTER = b"contract-cluster"
 GID = 3

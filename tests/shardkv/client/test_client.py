@@ -19,7 +19,7 @@ from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from shardkv.replies import Page, Row
-from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from tests.support.client_calls import play
 
 

@@ -28,8 +28,8 @@ from shardkv.raftlog.net import tcp_shared
 from shardkv.raftlog.net.client_connection import ClientConnection
 from shardkv.raftlog.net.frames import encode_request
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.raftlog.net.worlds import certificate
 from tests.shardkv.client.callers import Faulty, in_threads, on_asyncio, on_trio
 from tests.shardkv.served import LIMIT_S

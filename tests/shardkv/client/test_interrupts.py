@@ -15,9 +15,9 @@ import trio
 import shardkv
 from shardkv.client.session import WINDOW
 from shardkv.client.sync import _finished
-from shardkv.tools.checker.history import History
-from shardkv.tools.checker.linearizability import check_history
-from shardkv.tools.checker.models import CounterModel
+from shardkv.tools.testkit.history.history import History
+from shardkv.tools.testkit.history.linearizability import check_history
+from shardkv.tools.testkit.history.models import CounterModel
 from tests.shardkv.client.callers import Faulty
 
 CALLS = 400

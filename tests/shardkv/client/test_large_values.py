@@ -13,7 +13,7 @@ from shardkv.limits import MAX_STEPS
 from shardkv.protocol import Check, GetStep, SetStep, Transact
 from shardkv.testing import ProcessCluster, start_cluster
 from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 ONE, TWO = b"1" * (1 << 20), b"2" * (1 << 20)
 

@@ -20,9 +20,9 @@ from shardkv.protocol import Method
 from shardkv.raftlog.net.base import Request, TooLong
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 def client_of(world: SimWorld, name: str, addresses: Sequence[str], *, sessions: bool = True) -> Client:

@@ -17,8 +17,8 @@ from shardkv import txn
 from shardkv.client import lock as locks
 from shardkv.client.api import Client
 from shardkv.errors import LockHeld, LockLost, SeveralShards, Unavailable
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 @pytest.mark.slow

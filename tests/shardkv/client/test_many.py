@@ -23,8 +23,8 @@ from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import FIRST_LEVEL, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.client_calls import play
 
 

@@ -17,8 +17,8 @@ from shardkv.machine import watches
 from shardkv.methods import METHODS
 from shardkv.protocol import Method
 from shardkv.replies import Change
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

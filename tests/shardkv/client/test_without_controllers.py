@@ -17,9 +17,9 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Unavailable
 from shardkv.redis.calls import KeyCalls
 from shardkv.replies import Hint
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.waiting import LIMIT_S
 
 

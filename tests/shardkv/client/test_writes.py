@@ -15,9 +15,9 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.base import Request
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 async def made(world: SimWorld, *, sessions: bool = True) -> tuple[SimGroup, Client]:

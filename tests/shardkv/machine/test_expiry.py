@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from shardkv.errors import NoKey, VersionMismatch
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

@@ -20,10 +20,10 @@ from shardkv.raftlog.storage import LOG_TABLES, carry_clock, read_clock, write_c
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cluster.procedures.folder_source import open_source
-from shardkv.tools.machines.machine_peer import HostedMachine
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
 
 HOUR_S = 3600.0
 

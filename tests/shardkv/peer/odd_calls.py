@@ -28,8 +28,8 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.shard_copy import EMPTY_SUMMARY, pack_summary
 from shardkv.store.engine import WriteTxn
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.machines.machine_peer import HostedMachine
-from shardkv.tools.machines.simple_machine import SimpleMachine
+from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from shardkv.tools.testkit.state_machines.simple_machine import SimpleMachine
 
 LIMIT_S = 60.0
 """Only a hang takes so long."""

@@ -23,9 +23,9 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, plain
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import LogId
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.group import SimGroup, SimPeer
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.fuzz.targets import AT, READS, serving_machine
 from tests.shardkv.boxes import checked_read
 

@@ -21,8 +21,8 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.space import SHRINK_BYTES
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
-from shardkv.tools.sim.disk import DiskConditions, SimWriter
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 def writer_of(world: SimWorld, commit_s: float) -> SimWriter:

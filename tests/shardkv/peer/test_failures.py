@@ -26,8 +26,8 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.store.engine import CommitFailed
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.failed_requests import failed_in_logs, failed_requests
 from tests.shardkv.peer.odd_calls import LIMIT_S, running
 from tests.shardkv.served import Cluster

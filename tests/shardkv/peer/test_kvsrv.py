@@ -14,8 +14,8 @@ from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Applied, NotTaken, Operation, OperationOutcome, plain
 from shardkv.raftlog.types import Shortage
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.sim.disk import DiskConditions, SimWriter
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 def served(world: SimWorld) -> tuple[KvServer, SimWriter]:

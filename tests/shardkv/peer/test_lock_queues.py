@@ -12,8 +12,8 @@ from shardkv.machine import expiry
 from shardkv.methods import METHODS
 from shardkv.peer import lock_queues
 from shardkv.protocol import Method
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual
 

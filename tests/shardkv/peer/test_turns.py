@@ -20,9 +20,9 @@ from shardkv.raftlog.node import GATHER_BYTES, GATHER_S
 from shardkv.raftlog.rsm import BACKLOG_S
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.types import LogId, RaftRole
-from shardkv.tools.sim.disk import DiskConditions
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.peers import leads, spec_of
 
 

@@ -21,16 +21,16 @@ from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup.file import open_backup
 from shardkv.tools.backup.floor import floor_for, number_for
 from shardkv.tools.backup.restore import announce
-from shardkv.tools.checker.history import History
-from shardkv.tools.checker.linearizability import check_history
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.old_keys import Exports, outside_controller
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
-from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.inspect.write.export import export_peer, restore_peer
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+from shardkv.tools.testkit.history.history import History
+from shardkv.tools.testkit.history.linearizability import check_history
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

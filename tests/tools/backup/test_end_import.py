@@ -7,8 +7,8 @@ import pytest
 from shardkv.errors import Maybe, Refused
 from shardkv.tools.backup.floor import SINCE_MS, floor_for, number_for
 from shardkv.tools.backup.restore import end_import, give_floor
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 FLOOR = floor_for(1, 0, SINCE_MS)
 

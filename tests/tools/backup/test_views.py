@@ -16,10 +16,10 @@ from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import BackupReader, CheckingWriter, Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.checker.history import Op
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import simulate
-from shardkv.tools.swarm.backups import BackupBroken, Taken, check_moments
+from shardkv.tools.simulate.backups import BackupBroken, Taken, check_moments
+from shardkv.tools.testkit.history.history import Op
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 KEYS = [b"k%02d" % number for number in range(20)]
 

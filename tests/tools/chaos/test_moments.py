@@ -2,8 +2,8 @@
 
 from shardkv.tools.chaos.moments import Moment, moments_of
 from shardkv.tools.chaos.nemesis import Band
-from shardkv.tools.checker.history import Op
-from shardkv.tools.checker.linearizability import judge
+from shardkv.tools.testkit.history.history import Op
+from shardkv.tools.testkit.history.linearizability import judge
 
 
 def band(fault, text, begun, *members):

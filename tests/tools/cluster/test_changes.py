@@ -12,8 +12,8 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.change_queue import WANTED_S
 from shardkv.errors import Maybe, Refused
 from shardkv.tools.cluster.remote.changes import carry_out, finish_rebalancing, joined, left, moved, reach
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 
 def while_group_2_leaves(test: Callable[[SimCluster, ControllerClient], Awaitable[None]]) -> Callable[[], None]:

@@ -20,8 +20,6 @@ import shardkv
 from shardkv.errors import Refused, leaves
 from shardkv.peer.members import find_members
 from shardkv.peer.raft_replica import create_peer
-from shardkv.tools.checker.history import History
-from shardkv.tools.checker.linearizability import judge as judge_history
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
@@ -32,6 +30,8 @@ from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.remote.health import judge_group
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_row
 from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.testkit.history.history import History
+from shardkv.tools.testkit.history.linearizability import judge as judge_history
 from tests.support.pages import Shell
 from tests.support.waiting import until
 

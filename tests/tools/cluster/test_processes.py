@@ -367,7 +367,7 @@ def test_a_python_that_was_built_for_old_systems_simulates_and_ends_its_peers() 
 import os, signal
 for name in ("pidfd_open", "pidfd_send_signal", "copy_file_range", "getrandom", "memfd_create"):
     vars(os).pop(name, None), vars(signal).pop(name, None)
-import shardkv.tools.simnet
+import shardkv.tools.testkit.world
 from shardkv.tools.cli.main import main
 raise SystemExit(main())
 """

@@ -39,7 +39,7 @@ from shardkv.raftlog.net.frames import (
 )
 from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import NO_TOKEN
-from shardkv.tools.harness.process_cluster import ProcessCluster
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from tests.support.tokens import first, granted, until_token
 from tests.support.waiting import until
 

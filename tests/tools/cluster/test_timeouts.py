@@ -19,11 +19,11 @@ from shardkv.tools.cluster.procedures.members import add_peer
 from shardkv.tools.cluster.procedures.new_files import _write_group
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.procedures.replacement import replace_peer
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.watch import InvariantBroken, Watch
-from shardkv.tools.sim.world import SimWorld, simulate
-from shardkv.tools.swarm.run import play
-from shardkv.tools.swarm.shape import draw
+from shardkv.tools.simulate.run import play
+from shardkv.tools.simulate.shape import draw
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.watch import InvariantBroken, Watch
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.cluster_files import edit, up
 
 FAR = {"election_timeout_ms": 1000, "heartbeat_ms": 200}

@@ -29,9 +29,9 @@ from shardkv.tools.inspect.read.scan import events_of
 from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.inspect.times import parse_time
 from shardkv.tools.recovery.disk_backup import back_up_disks
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process
 
 SMALL = replace(LIMITS, log_bytes=2500, keep_bytes=800, behind_bytes=0, flush_bytes=2500)

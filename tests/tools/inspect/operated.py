@@ -36,11 +36,11 @@ from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_mani
 from shardkv.tools.cluster.procedures.renewal import MARGIN
 from shardkv.tools.recovery.copies import Cluster, Source, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import SimWorld, simulate
-from shardkv.tools.swarm.site import Site, copy_of
+from shardkv.tools.simulate.site import Site, copy_of
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 LAYOUTS = ("up", "serve", "machines")
 OPERATIONS = ("recover", "exchange", "rebuild", "replace", "restore", "accept_loss", "roll_back", "move")

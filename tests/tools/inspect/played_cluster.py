@@ -19,9 +19,9 @@ from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_
 from shardkv.raftlog.types import EntryKind, Mode
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.demos.stories import LIMITS, cut, puts
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 GROUPS = (0, 1, 2)
 

@@ -12,9 +12,9 @@ from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.recovery.copies import Cluster, newer_copies
 from shardkv.tools.recovery.disk_backup import back_up_disks
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.cut_log import BEHIND, CLUSTER, make_damaged, saves, start
 
 

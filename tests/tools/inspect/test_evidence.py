@@ -20,11 +20,11 @@ from shardkv.store import directory as files
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.procedures.replacement import replace_peer
-from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.stopped import Started
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from tests.measure.long_log import make_long_log
 from tests.support.processes import youngest
 from tests.tools.inspect.helpers import run

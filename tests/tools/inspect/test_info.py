@@ -14,9 +14,9 @@ from shardkv.ctrler.config_store import FORMAT, addresses_key
 from shardkv.protocol import Put
 from shardkv.raftlog.codec import dumps
 from shardkv.testing import SimpleMachine
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.group import SimGroup
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import browser_data, in_this_process, run
 from tests.tools.inspect.made import CLUSTER, Made, command, commands, noop, note

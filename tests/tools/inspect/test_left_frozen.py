@@ -8,9 +8,9 @@ from shardkv import disks
 from shardkv.protocol import Freeze, Keep, encode_command
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.show.verdict_text import headline
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.slow
 

@@ -26,9 +26,9 @@ from shardkv.tools.demos import stories
 from shardkv.tools.inspect.ask.beside import heading_of
 from shardkv.tools.inspect.ask.ledger import Ledger
 from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.reconfiguration import Operator
 from tests.support.recovery import IN, SHARDS, disk_of, recover
 

@@ -16,9 +16,9 @@ import shardkv
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cli.data import delete
 from shardkv.tools.inspect.moments import iso
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process, run
 
 KEYS = [f"it's/{n:02}" for n in range(60)]

@@ -30,9 +30,9 @@ from shardkv.tools.inspect.ask import owners
 from shardkv.tools.inspect.moments import Controllers, GroupAt, ShardAt, iso
 from shardkv.tools.inspect.times import parse_time
 from shardkv.tools.inspect.words import clock
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.cli import call
 from tests.tools.inspect.helpers import in_this_process
 from tests.tools.inspect.moment_seeds import check_seed

@@ -15,9 +15,9 @@ import trio
 from shardkv.raftlog.storage import LOG_TABLES, read_base, read_hard, write_hard, write_intent
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.demos.stories import LIMITS, _get_ready, _puts_of, until
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process, run
 
 pytestmark = pytest.mark.slow

@@ -23,9 +23,9 @@ from shardkv.tools.inspect.ask import group_history
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.read.follow import follow
 from shardkv.tools.inspect.read.sums import sums
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import browser_data, in_this_process, run
 
 pytestmark = pytest.mark.slow

@@ -11,8 +11,8 @@ from shardkv.methods import Way
 from shardkv.peer.askers import CHANGES
 from shardkv.raftlog.journal_lines import COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
 from shardkv.testing import ProcessCluster
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process, run
 from tests.tools.inspect.made import NOON_MS, Made, commands, noop, note
 

@@ -15,8 +15,8 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.inspect.read.directory import open_log
 from shardkv.tools.inspect.read.token_names import token_name
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.releases.stored import call
 from tests.support.raft_groups import stored
 from tests.support.redis_port import redis_port

@@ -19,9 +19,9 @@ from shardkv.tools.demos.stories import LIMITS
 from shardkv.tools.inspect.read.directory import NotThere, open_peer
 from shardkv.tools.inspect.read.state import Moment, rows
 from shardkv.tools.inspect.read.window import open_window
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import run
 
 pytestmark = pytest.mark.virtual

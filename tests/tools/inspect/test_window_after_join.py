@@ -15,9 +15,9 @@ from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.inspect.times import parse_time
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process
 from tests.tools.inspect.moment_seeds import SMALL
 

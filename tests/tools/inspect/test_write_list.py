@@ -23,10 +23,10 @@ from shardkv.tools.inspect.judge import key_history
 from shardkv.tools.inspect.judge.write_list import write_list
 from shardkv.tools.inspect.read import spilling_window, write_counts
 from shardkv.tools.inspect.read.state import Player
-from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
+from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process, run
 
 pytestmark = pytest.mark.slow

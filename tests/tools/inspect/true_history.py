@@ -10,11 +10,11 @@ import trio
 
 from shardkv.raftlog.state import Leader
 from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
-from shardkv.tools.sim.cluster import start_cluster
-from shardkv.tools.sim.directories import write_directories
-from shardkv.tools.sim.watch import Watch, WatchedCore
-from shardkv.tools.sim.world import simulate
-from shardkv.tools.simnet.base.current import for_real
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.watch import Watch, WatchedCore
+from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.tools.testkit.world.base.current import for_real
 
 FAULTS = ("restart", "stop", "pause", "cut_off", "kill_unseen", "blackout", "replace", "remove", "kill_successor")
 

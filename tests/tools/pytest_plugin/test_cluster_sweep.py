@@ -13,8 +13,8 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.testing import SimCluster, Simulation, SimWorld, settle, start_cluster, start_group
-from shardkv.tools.sim.point_sweep import PointSweep, Run
-from shardkv.tools.simnet.sweeps.sweep import Ending
+from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, Run
+from shardkv.tools.testkit.world.sweeps.sweep import Ending
 from tests.tools.installed import Install
 
 

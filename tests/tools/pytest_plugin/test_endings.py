@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from shardkv import Client
-from shardkv.tools.harness.awaits import ForgottenAwaits
-from shardkv.tools.harness.disk_verdict import disk_faults
-from shardkv.tools.harness.watchdog import kill_peers, peers_in
+from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
+from shardkv.tools.testkit.harness.disk_verdict import disk_faults
+from shardkv.tools.testkit.harness.watchdog import kill_peers, peers_in
 from tests.support.inner_pytest import failure_reports, suite
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}

@@ -34,8 +34,8 @@ from shardkv.tools.cluster.processes import is_locked
 from shardkv.tools.pytest_plugin import fixtures
 from shardkv.tools.pytest_plugin.items import without_seed
 from shardkv.tools.pytest_plugin.options import seed_range
-from shardkv.tools.sim.faults import FAULTS
-from shardkv.tools.sim.watch import Watch
+from shardkv.tools.testkit.sim_cluster.faults import FAULTS
+from shardkv.tools.testkit.sim_cluster.watch import Watch
 from tests.reference.pages import api_source
 from tests.tools.installed import CHECKOUT, Install
 

@@ -11,8 +11,8 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.service import ControllerService
 from shardkv.testing import ClusterError, start_cluster
-from shardkv.tools.harness import workload
-from shardkv.tools.harness.shard_mover import Move
+from shardkv.tools.testkit.harness import workload
+from shardkv.tools.testkit.harness.shard_mover import Move
 
 SMALL = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 2}
 pytestmark = pytest.mark.slow

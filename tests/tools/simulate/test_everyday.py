@@ -1,0 +1,47 @@
+"""The phases with everyday load, without the rest of a seed."""
+
+from functools import partial
+from itertools import count
+
+import pytest
+
+from shardkv.machine.expiry import Debt
+from shardkv.methods import METHODS
+from shardkv.peer.lock_queues import _Waiter
+from shardkv.protocol import Method
+from shardkv.tools.simulate.everyday import BUSY_LOCK, LOADS, MASS_EXPIRY, LoadBroken, loads_of, play_load
+from shardkv.tools.simulate.shape import draw
+from shardkv.tools.testkit.sim_cluster.world import simulate
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual]
+
+
+def play(what: str, seeds: int) -> None:
+    for seed in range(seeds):
+        simulate(partial(play_load, what=what, hosts=count(1)), seed=seed, limit_s=60)
+
+
+def fails(what: str, text: str) -> None:
+    with pytest.RaisesGroup(pytest.RaisesExc(LoadBroken, match=text), flatten_subgroups=True, allow_unwrapped=True):
+        play(what, 20)
+
+
+@pytest.mark.parametrize("what", LOADS)
+def test_seeds_draw_each_load_and_it_passes(what: str) -> None:
+    assert sum(what in loads_of(draw(seed)) for seed in range(200)) >= 5
+    play(what, 3)
+
+
+def test_it_notices_writers_that_outrun_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Debt, "take", lambda debt, term: 0)
+    fails(MASS_EXPIRY, "still stored")
+
+
+def test_it_notices_a_lock_without_a_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(METHODS, Method.LOCK_TURN)
+    fails(BUSY_LOCK, "in the order")
+
+
+def test_it_notices_a_queue_that_waits_for_each_dead_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_Waiter, "is_present", lambda waiter, now: True)
+    fails(BUSY_LOCK, "unused")

@@ -1,0 +1,69 @@
+"""The drills with links and disks that half work, without the rest of a seed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from shardkv.raftlog import leadership
+from shardkv.raftlog.messages import SnapshotChunk
+from shardkv.raftlog.net.life import Silence
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.snapshot import SnapshotReceiver
+from shardkv.tools.simulate.half_working import ANYWHERE, OVER_TCP, ProgressBroken, half_working_of, play_half_working
+from shardkv.tools.simulate.shape import draw
+from shardkv.tools.testkit.sim_cluster.world import simulate
+
+pytestmark = pytest.mark.virtual
+
+SNAPSHOTS, SPACE, STATE = ANYWHERE
+NARROW, SILENT = OVER_TCP
+
+
+def play(what: str, seed: int = 1) -> None:
+    simulate(partial(play_half_working, what=what), seed=seed, tcp=what in OVER_TCP, limit_s=60)
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("what", ANYWHERE | OVER_TCP)
+def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: str) -> None:
+    play(what)
+    assert sum(what in half_working_of(replace(draw(seed), tcp=True)) for seed in range(100)) >= 10
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize(
+    ("what", "owner", "name", "instead", "found"),
+    [
+        (NARROW, Node, "_moving", lambda node, peer: None, "no end of writes"),
+        (SILENT, Silence, "heard", property(lambda silence: True, lambda silence, heard: None), "went silent"),
+        (SPACE, leadership, "_needs_a_short_voter", lambda state, leader: False, "a put was accepted"),
+        (STATE, Node, "_pass_on", lambda node, now: None, "has not handed over"),
+    ],
+    ids=["narrow", "silent", "space", "state"],
+)
+def test_a_drill_notices_a_broken_rule(
+    monkeypatch: pytest.MonkeyPatch, what: str, owner: object, name: str, instead: object, found: str
+) -> None:
+    monkeypatch.setattr(owner, name, instead)
+    with pytest.RaisesGroup(
+        pytest.RaisesExc(ProgressBroken, match=found), flatten_subgroups=True, allow_unwrapped=True
+    ):
+        play(what)
+
+
+@pytest.mark.slow
+def test_it_notices_a_first_chunk_that_is_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    take = SnapshotReceiver._take
+
+    def ask_again(receiver: SnapshotReceiver, sender: int, chunk: SnapshotChunk) -> None:
+        monkeypatch.setattr(SnapshotReceiver, "_take", take)
+        receiver.host.reply(sender, chunk.snapshot, 0)
+
+    monkeypatch.setattr(SnapshotReceiver, "_take", ask_again)
+    with pytest.RaisesGroup(
+        pytest.RaisesExc(ProgressBroken, match="bytes went from"), flatten_subgroups=True, allow_unwrapped=True
+    ):
+        play(NARROW)

@@ -1,0 +1,84 @@
+"""The phase in which an operator's procedures meet each other, without the rest of a seed."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from shardkv.tools.recovery.recovery import EMPTY, NoMember, Recovery
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.operations import OperationBroken, Operations
+from shardkv.tools.simulate.programs import Counter, WriteLost
+from shardkv.tools.simulate.run import CONVERGE_S
+from shardkv.tools.simulate.shape import draw
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import simulate
+
+pytestmark = pytest.mark.virtual
+
+
+def play_operations(seed):
+    """Returns what has happened."""
+
+    async def body(world):
+        nemesis = Nemesis(world, SimCluster(world), draw(seed), [], [])
+        for what, step in Operations(nemesis, world.rng("operations")).steps():
+            world.note(what)
+            with trio.move_on_after(CONVERGE_S) as limit:
+                await step()
+            assert not limit.cancelled_caught, world._story[-4:]
+        return nemesis.marks
+
+    return simulate(body, seed=seed, tcp=True)
+
+
+@pytest.mark.slow
+def test_groups_are_recovered_after_a_rebuild_and_the_old_machines_do_no_harm():
+    marks = play_operations(88)
+    assert marks["operations: a group is recovered"] and marks["operations: old machines boot again"]
+
+
+@pytest.mark.parametrize("refused", [2, 3])
+async def test_a_recovery_may_be_refused_only_for_the_group_that_has_just_left(refused, monkeypatch, autojump_clock):
+    groups, plans = dict.fromkeys((1, 2, 3)), []
+
+    async def routing(deadline_s=None):
+        return SimpleNamespace(current=SimpleNamespace(groups=dict(groups)), next=None)
+
+    async def plan(recovery):
+        plans.append(sorted(recovery._lost))
+        del groups[min(recovery._lost)]
+        if len(plans) == 1:
+            raise NoMember(refused)
+
+    monkeypatch.setattr(Recovery, "plan", plan)
+    operations = object.__new__(Operations)
+    operations._site = SimpleNamespace(
+        lost={2, 3}, living=lambda: [1], control=lambda: SimpleNamespace(routing=routing)
+    )
+    operations._rng, operations._world = Random(0), SimpleNamespace(_wall_ms=lambda host: 0)
+    operations._copies = dict.fromkeys((2, 3), EMPTY)
+    if refused == 2:
+        await operations._recover()
+        assert plans == [[2, 3], [3]]
+    else:
+        with pytest.raises(OperationBroken, match="group 3 is no member"):
+            await operations._recover()
+
+
+class OneAnswer:
+    def __init__(self, value, version):
+        self.answer = value, version
+
+    async def get(self, key):
+        return self.answer
+
+
+@pytest.mark.parametrize(("value", "version"), [(b"4", 9), (b"7", 11), (b"6", 10)])
+async def test_a_counter_that_falls_was_never_sent_or_repeats_a_version_is_found(value, version):
+    assert await Counter("k", 5, 10, sent=6).read(OneAnswer(b"6", 1000)) == (6, 1000)
+    with pytest.raises(WriteLost):
+        await Counter("k", 5, 10, sent=6).read(OneAnswer(value, version))

@@ -1,0 +1,44 @@
+"""The drills with two operators, without the rest of a seed."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from shardkv.tools.simulate.two_operators import GROUPS, RECOVERIES, drill_of
+from tests.mutants.operator_bugs import OPERATORS
+from tests.tools.simulate.operators_alone import play_alone
+
+pytestmark = pytest.mark.virtual
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("what", [RECOVERIES, GROUPS])
+def test_each_success_has_its_effect(what, seed):
+    play_alone(what, seed, tcp=seed == 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bug", "what", "words"),
+    [(0, RECOVERIES, "after its question"), (1, RECOVERIES, "but the shards have"), (2, GROUPS, "undoes that")],
+    ids=[bug.name for bug in OPERATORS],
+)
+def test_a_planted_bug_is_found_in_the_first_seeds(bug, what, words):
+    program = f"""
+from tests.mutants.operator_bugs import OPERATORS
+from tests.mutants.planting import plant
+plant(OPERATORS[{bug}])
+from tests.tools.simulate.operators_alone import play_alone
+for seed in range(5):
+    play_alone({what!r}, seed)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert any("FalseReport: " in line and words in line for line in done.stderr.splitlines()), done.stderr
+
+
+def test_the_first_seeds_have_both_drills():
+    assert {RECOVERIES, GROUPS} <= set(map(drill_of, range(5)))

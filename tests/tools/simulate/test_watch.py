@@ -1,0 +1,41 @@
+"""What the watch of a world finds on the disks of its peers."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.protocol import Put, encode_command
+from shardkv.raftlog.invariants import InvariantBroken
+from shardkv.raftlog.machine import Operation
+from shardkv.raftlog.storage import index_key
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+
+pytestmark = pytest.mark.virtual
+
+
+@pytest.mark.parametrize("lost", [None, 0, 2])
+def test_an_entry_that_counts_as_durable_is_on_the_disk(lost: int | None) -> None:
+    """The last one or any other; a promise names only one of them."""
+
+    async def body(world: SimWorld) -> None:
+        watch = world._watch = Watch()
+        group = SimGroup(world, 0, 3, KvMachine)
+        group.start()
+        node = group.peers[await group.wait_leader()].node
+        for number in range(5):
+            node.submit(Operation(0, 0, 0, 0, encode_command(Put(b"%d" % number, b"v"))), lambda outcome: None)
+            await trio.sleep(0.05)
+        if lost is not None:
+            with node.log.engine.write() as txn:  # type: ignore[attr-defined]
+                assert txn.delete("entries", index_key(node.core.state.log.last.index - lost))
+        watch.check_logs(0, [peer.node.core for peer in group.peers.values()])
+
+    if lost is None:
+        simulate(body)
+        return
+    with pytest.RaisesGroup(pytest.RaisesExc(InvariantBroken, match="no such entry"), flatten_subgroups=True):
+        simulate(body)

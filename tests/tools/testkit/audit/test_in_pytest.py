@@ -1,0 +1,95 @@
+"""What a user of the fixtures sees of the audit, and the bugs that the examples in docs/examples/recovery find."""
+
+import re
+from fnmatch import fnmatchcase
+
+import pytest
+
+from shardkv.tools.testkit.harness.crash_points import points
+from tests.mutants.recovery import EXAMPLES, check_fits, failure_with
+from tests.mutants.recovery_bugs import LIFE_BUGS, RESTART_BUGS
+from tests.support.inner_pytest import suite
+
+pytestmark = pytest.mark.slow
+
+HALVES = [pytest.param("real", marks=pytest.mark.process), "sim"]
+RESTARTS = """
+async def test_it(shardkv_both):
+    async with shardkv_both(groups=1, replicas=1, shards=1) as cluster:
+        await cluster.kill(peer := "server-0-0")
+        await cluster.damage(peer)
+        await cluster.start(peer)
+        await cluster.settle()
+        await cluster.kill(peer)
+        async with cluster.crash_at(peer, "start.commit"):
+            await cluster.start(peer)
+        await cluster.start(peer)
+        await cluster.settle()
+        await cluster.kill(peer)
+        await cluster.replace(peer)  # a new disk has nothing to recover
+"""
+NAME_POINTS = """
+from shardkv.tools.testkit.sim_cluster import point_sweep
+
+def sample(crashes, most, seed, choose=point_sweep._sample):
+    print("reached:", *{crash.point for crash in crashes})
+    return choose(crashes, 3, seed)
+
+point_sweep._sample = sample
+"""
+
+
+@pytest.mark.parametrize("half", HALVES)
+def test_the_summary_counts_what_was_audited_and_what_was_not(tmp_path, half):
+    said = suite(tmp_path, RESTARTS, "-k", f"[{half}", others=True)
+    summary = (
+        "shardkv: 1 of 3 restarts fully audited\n"
+        "  1 partly audited: log/ was damaged\n"
+        "  1 not audited: the peer ended in its start\n"
+    )
+    assert summary in said and "1 passed" in said, said
+
+
+def cases():
+    """On real peers, CI plants only the bug that shows whenever the crash comes."""
+    for bug in RESTART_BUGS:
+        yield pytest.param(bug, "sim", id=f"{bug.name}-sim")
+        campaign = [] if bug.name == "vote" else [pytest.mark.long, pytest.mark.system]
+        yield pytest.param(bug, "real", id=f"{bug.name}-real", marks=[pytest.mark.process, *campaign])
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(("bug", "half"), list(cases()))
+def test_a_few_restarts_under_a_workload_find_the_bug(bug, half):
+    words = {
+        "vote": "vote: the disk had peer",
+        "commit": "commit index: the disk had",
+        "tail": "last entry: the disk had",
+        "skip": "state after the replay: the disk had",
+        "resume": "a change of the configuration has not ended",
+    }
+    assert words[bug.name] in failure_with(bug, EXAMPLES / "test_restarts.py", half)
+
+
+@pytest.mark.pure
+def test_the_bugs_for_the_life_still_fit_the_source():
+    for bug in LIFE_BUGS:
+        check_fits(bug)
+
+
+@pytest.mark.process
+def test_the_examples_pass_on_real_peers(tmp_path):
+    said = suite(
+        tmp_path, "".join(file.read_text() for file in sorted(EXAMPLES.glob("*.py"))), "-k", "[real", others=True
+    )
+    assert "2 passed" in said, said
+
+
+def test_a_sample_of_the_life_passes_and_it_names_the_points_that_it_misses(tmp_path):
+    life = (EXAMPLES / "test_life.py").read_text()
+    said = suite(tmp_path, life + NAME_POINTS, "-s", "-k", "[sim", others=True)
+    assert "1 passed" in said and re.search(r": 3 of \d+ crashes", said), said
+    assert int(re.search(r"(\d+) of \d+ restarts fully", said)[1]) > 20, "the restarts of all runs count"
+    reached = set(re.search("reached: (.*)", said)[1].split())
+    named = re.findall(r"[a-z.*]+", life.split('"""')[1].partition("these points:")[2])
+    assert points().keys() - reached == {point for point in points() if any(fnmatchcase(point, one) for one in named)}

@@ -1,0 +1,114 @@
+"""The audit of a restart finds each kind of wrong recovery, and none in a right one, whatever happened to the disk."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.storage import write_hard
+from shardkv.raftlog.types import LogId, Member, Mode
+from shardkv.store.engine import StoreError
+from shardkv.testing import Simulation, start_cluster
+from shardkv.tools.testkit.audit import restart
+from shardkv.tools.testkit.sim_cluster import hardware
+
+
+async def crashed_controller(world):
+    """Return a cluster and its killed leader, whose disk has a snapshot and committed entries after it."""
+    cluster = await start_cluster(world, replicas=1, shards=2)
+    await cluster.snapshot(0)
+    await cluster.controller_client().leave([2])
+    await cluster.kill(peer := await cluster.leader(0))
+    return cluster, peer
+
+
+def hard_with(**fields):
+    return lambda initial, log: replace(initial, hard=replace(initial.hard, **fields))
+
+
+def other_members(initial, log):
+    return replace(initial, base_membership=replace(initial.base_membership, learners=(Member(7, 1),)))
+
+
+def empty_entries(initial, log):
+    return replace(
+        initial, entries=tuple(type(one)(one.id, one.kind, b"", one.time_ms, one.level) for one in initial.entries)
+    )
+
+
+def vote_not_stored(initial, log):
+    with log.write() as txn:
+        write_hard(txn, replace(initial.hard, vote=None))
+    return initial
+
+
+def promise_forgotten(initial, log):
+    with log.write() as txn:
+        write_hard(txn, hard := replace(initial.hard, mode=Mode.VOTER))
+    return replace(initial, hard=hard)
+
+
+@pytest.mark.parametrize(
+    ("bug", "damages", "words"),
+    [
+        (hard_with(term=9), False, r"term: the disk had \d, but the peer has 9"),
+        (hard_with(vote=None), False, r"vote: the disk had peer \d, but the peer has none"),
+        (hard_with(vote=None), True, r"vote: the disk had peer \d, but the peer has none"),
+        (hard_with(commit=0), False, "commit index: the disk had"),
+        (hard_with(highest=LogId(9, 9)), False, "highest entry ever stored: .* has 9:9"),
+        (other_members, False, r"members: .* but the peer has .* learners \[7 on disk 1\]"),
+        (lambda initial, log: replace(initial, entries=initial.entries[:-1]), False, "last entry: the disk had"),
+        (empty_entries, False, "after the replay: the disk had configuration .* but the peer has configuration 1 "),
+        (vote_not_stored, False, "vote: after the start the disk has none, but the peer has peer"),
+        (promise_forgotten, True, "lost entries: .* its mode is voter"),
+    ],
+)
+def test_a_wrong_recovery_fails_the_test_with_both_sides(monkeypatch, bug, damages, words):
+    async def body(world):
+        cluster, peer = await crashed_controller(world)
+        world._watch = None  # it would find some of these first
+        if damages:
+            await cluster.damage(peer)
+        cluster.isolate(peer)
+        monkeypatch.setattr(hardware, "recover", lambda log, *more, **named: bug(recover(log, *more, **named), log))
+        await cluster.start(peer)
+        await trio.sleep(0.01)
+
+    with pytest.raises(AssertionError, match=rf"(?s)different states: start 2 of server-0-.*{words}"):
+        Simulation(1, 60)(body)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("point", ["", "snapshot.intent.done", "snapshot.flip.done"])
+def test_no_damaged_or_missing_record_raises_a_false_alarm(point):
+    async def body(world):
+        cluster, peer = await crashed_controller(world)
+        if point:
+            await cluster.snapshot(0)
+            async with cluster.crash_at(peer, point):
+                await cluster.start(peer)
+        await cluster.crash_group(0)
+        world._watch = None  # it does not allow a disk to go back
+        disks = {kind: world._disks[peer, kind].copy() for kind in ("log", "state")}
+        records = [
+            (kind, name, key) for kind in disks for name, table in disks[kind].tables.items() for key in table.keys
+        ]
+        missing = [(kind, table, key, True) for kind, table, key in records if kind == "log" or table == "meta"]
+        for kind, table, key, is_deleted in [(*record, False) for record in records] + missing:
+            world._disks.update({(peer, part): disk.copy() for part, disk in disks.items()})
+            if is_deleted:
+                world._disks[peer, kind].tables[table].apply({key: None})
+            else:
+                world._disks[peer, kind].corrupt(table, key)
+            try:
+                await cluster.start(peer)
+            except StoreError:  # to refuse the disk is right too
+                continue
+            await trio.sleep(0.01)
+            cluster.group(0).crash()
+            cluster.group(0)._damaged.clear()
+            assert not world._audit.take_failure(), (kind, table, key, is_deleted)
+        return {result.gap for result in world._audit.restarts}
+
+    assert Simulation(1, 60)(body) >= {"", restart.DAMAGED_LOG, restart.LOST_STATE}

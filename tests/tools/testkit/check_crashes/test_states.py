@@ -1,0 +1,123 @@
+"""The states and verdicts of `check_crashes(..., folder=)`."""
+
+import json
+import os
+import subprocess
+import sys
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.testing import NotSimulated
+from shardkv.tools.testkit.check_crashes.forks import Forks
+from shardkv.tools.testkit.check_crashes.replay import Owed, Replay
+from shardkv.tools.testkit.check_crashes.watcher import READY, Watcher
+from shardkv.tools.testkit.powercut.disk import BEGIN, END, Mark, Names, New, Step, Sync, Write
+from tests.support.pages import ROOT
+from tests.tools.testkit.check_crashes.corpus import CASES, sync
+from tests.tools.testkit.world.brute_force import do, drawn, files_in, prepare
+
+
+@pytest.mark.system
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("sweep")
+def test_a_user_who_is_not_root_gets_the_right_verdicts():
+    command = [sys.executable, "-m", "tests.tools.testkit.check_crashes.verdicts"]
+    user, verdicts = json.loads(subprocess.check_output(command, cwd=ROOT))
+    assert user != 0 and verdicts == {name: case[0] for name, case in CASES.items()}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("seed", range(0, 25, 2))
+def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatch, seed):
+    def action(acknowledge):
+        for call in calls:
+            do(*call)
+            acknowledge(None)
+
+    calls, expected = drawn(seed)[:2]
+    tried = [set() for _ in expected]
+    monkeypatch.setattr(Forks, "run", lambda _, check: tried[check.args[0].acknowledged].add(files_in(folder)) or [])
+    prepare(folder)
+    summary = sweep(None, action, lambda returned, acknowledged: Path("d").exists(), runs=1000)
+    assert ("only the source was synced" if seed == 14 else "all ") in summary
+    model = [states[0] for states in expected]
+    assert tried == [set().union(*model[at : at + 2]) for at in range(len(model))]  # the next call may have begun
+
+
+@pytest.mark.parametrize(
+    ("node", "late", "left"),
+    [(1, Write(1, 0, b"b"), {b"a", b"b"}), (0, Names(0, (("f", None),)), {b"", b"\0", b"a", None})],
+)
+def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, left):
+    actions = [Mark(READY), New(1, False), Names(0, (("f", 1),)), Sync(0), Write(1, 0, b"a"), Sync(node), late]
+    steps = [Step(call, moment, action) for call, action in enumerate(actions) for moment in (BEGIN, END)]
+    steps.append(steps.pop(-3))
+    replay = Replay(SimpleNamespace(steps=steps, lines={}, targets={}), Owed(), set()).to(len(steps))
+    assert {replay.tree(state).get("f", [None])[0] for state in replay.states()} == left
+
+
+@pytest.mark.parametrize("real", [b"ab", b"ba"])
+def test_overlapping_appends_get_the_order_that_the_file_has(folder, tmp_path, real):
+    (folder / "f").write_bytes(real)
+    (trace := tmp_path / "trace").write_text(
+        '1 open("\\x66", O_WRONLY|O_CREAT|O_APPEND) = 9\n'
+        '1 write(9, "\\x61", 1 <unfinished ...>\n'
+        '2 write(9, "\\x62", 1) = 1\n'
+        "1 <... write resumed>) = 1\n"
+    )
+    (watcher := Watcher(folder, {}, -1)).read(trace)
+    assert Replay(watcher, Owed(), set()).to(len(watcher.steps)).tree()["f"].content == real
+
+
+@pytest.mark.system
+def test_threads_may_append_to_one_file(sweep):
+    def append(letter):
+        with open("log", "ab", 0) as file:
+            file.writelines(f"{letter}{number};".encode() for number in range(30))
+
+    def action():
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(append, "abc"))
+
+    assert "a sample of 1 " in sweep(None, action, lambda: Path("log").read_text().count(";") == 90, runs=1)
+
+
+def many_files(count):
+    for number in range(count):
+        Path(f"f{number}").write_text("x")
+        sync(f"f{number}")
+
+
+@pytest.mark.system
+def test_ten_times_the_calls_take_at_most_ten_times_the_memory(sweep, monkeypatch):
+    monkeypatch.setattr("gc.get_objects", list)  # its list would be the peak
+    peaks = []
+    for count in (20, 200):
+        tracemalloc.start()
+        try:
+            assert "a sample of 8 " in sweep(
+                None, lambda count=count: many_files(count), lambda: not Path("g").exists()
+            )
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert peaks[1] <= 10 * peaks[0]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("limit", "value", "size"), [("MOST_CALLS", 500, 1), ("MOST_WRITTEN_BYTES", 1 << 20, 50_000)])
+def test_a_recording_is_stopped_at_its_limit(sweep, monkeypatch, tmp_path, limit, value, size):
+    def action():
+        fd = os.open("f", os.O_WRONLY | os.O_CREAT)
+        for _ in range(10**9 // max(size, 1000)):
+            os.pwrite(fd, bytes(size), 0)
+        (tmp_path / "ended").touch()
+
+    monkeypatch.setattr(f"shardkv.tools.testkit.check_crashes.forks.{limit}", value)
+    with pytest.raises(NotSimulated, match=r"limit of (500 file calls|1 MiB)"):
+        sweep(None, action, lambda: None)
+    assert not (tmp_path / "ended").exists()

@@ -1,0 +1,109 @@
+"""The check of a state machine finds each way to depend on something else than tables and commands, and names the command."""
+
+from __future__ import annotations
+
+import random
+import time
+
+import pytest
+
+from shardkv.store.engine import WriteTxn
+from shardkv.testing import SimpleMachine, check_machine
+from shardkv.tools.testkit.state_machines.determinism import outcomes
+
+COMMANDS = [b"add ann", b"add bob", b"add cyd", *(b"add %d" % number for number in range(17)), b"list"]
+
+
+class Names(SimpleMachine):
+    """A list of names, in the order in which they came."""
+
+    tables = ("names",)
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        if command == b"list":
+            return b" ".join(self.order([name for _, name in txn.scan("names")]))
+        number = len(list(txn.scan("names")))
+        txn.put("names", b"%09d" % number, command.removeprefix(b"add "))
+        return b"%d" % number
+
+    def order(self, names: list[bytes]) -> list[bytes]:
+        return names
+
+
+class InASet(Names):
+    """Puts names into a set, whose order is another one in each process."""
+
+    def order(self, names: list[bytes]) -> list[bytes]:
+        return list(set(names))
+
+
+class Remembers(Names):
+    """Counts in an attribute, which a restart loses."""
+
+    seen = 0
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        self.seen += 1
+        return super().execute(txn, command) + b" of %d" % self.seen
+
+
+class Dated(Names):
+    """Writes the date of today into its tables, and says nothing about it."""
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        txn.put("names", b"~today", time.strftime("%Y-%m-%d", time.gmtime(time.time())).encode())
+        return b"ok"
+
+
+class Lucky(Names):
+    """Draws a random number."""
+
+    def order(self, names: list[bytes]) -> list[bytes]:
+        return [*random.sample(names, len(names)), b"%d" % random.getrandbits(64)]
+
+
+class Strict(Names):
+    """Raises an exception for a command that it does not know."""
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        return {b"add": b"ok"}[command[:3]]
+
+
+@pytest.mark.slow
+def test_a_good_machine_passes() -> None:
+    check_machine(Names, COMMANDS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("machine", "why"),
+    [
+        (
+            InASet,
+            "in another process, command 21 of 21, b'list', has the reply b'.* and not b'.*: .* the order of a set",
+        ),
+        (
+            Remembers,
+            "after a restart, command 2 of 21, b'add bob', has the reply b'1 of 1' and not b'1 of 2': .* tables",
+        ),
+        (Dated, "in another process, command 1 of 21, b'add ann', has another state: .* the clock"),
+        (Lucky, "after a restart, command 21 of 21, b'list', has the reply"),
+        (Strict, r"command 21 of 21, b'list', raised KeyError: b'lis'"),
+    ],
+)
+def test_a_machine_that_cannot_be_replicated_is_found(machine: type[Names], why: str) -> None:
+    with pytest.raises(AssertionError, match=why):
+        check_machine(machine, COMMANDS)
+
+
+def test_a_machine_that_cannot_be_imported_is_refused() -> None:
+    class Local(Names):
+        pass
+
+    with pytest.raises(TypeError, match="at the top of a module"):
+        check_machine(Local, COMMANDS)
+
+
+def test_outcomes_are_compared_row_by_row() -> None:
+    reply, state, rows = outcomes(Names, [*COMMANDS[:3], b"list"])[3]
+    assert reply == "b'ann bob cyd'" and len(state) == len(rows) == 32

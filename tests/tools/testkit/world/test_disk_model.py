@@ -1,0 +1,38 @@
+"""The disk model works alone: without a world, a host or a real file."""
+
+from random import Random
+
+from shardkv.tools.testkit.world.disk.model import ALL, Change, File, Names
+from shardkv.tools.testkit.world.disk.states import DiskStates, Unsynced
+
+
+def replaced(*, synced: bool) -> Names:
+    """A disk on which a new file was renamed over a durable one."""
+    names, old, new = Names(), File(), File()
+    names.change(Change(names.root, "data", old))
+    old.write(0, b"old")
+    old.sync()
+    names.sync_all()
+    names.change(Change(names.root, "draft", new))
+    new.write(0, b"new")
+    if synced:
+        new.sync()
+    names.change(Change(names.root, "draft", None), Change(names.root, "data", new))
+    return names
+
+
+def after_each_power_cut(*, synced: bool) -> set[bytes]:
+    found, rng = set(), Random(1)
+    for _, state in DiskStates(Unsynced(replaced(synced=synced)), rng):
+        names = replaced(synced=synced)
+        left = Unsynced(names).left(state)
+        names.crash(rng, ALL, state.lost)
+        file = names.root.names["data"]
+        file.crash(rng, ALL, left.get(file))
+        found.add(file.read(0, file.size_bytes))
+    return found
+
+
+def test_calls_that_are_played_into_the_model_give_the_states_of_a_power_cut() -> None:
+    assert after_each_power_cut(synced=True) == {b"old", b"new"}
+    assert after_each_power_cut(synced=False) == {b"old", b"new", b"", bytes(3)}

@@ -1,0 +1,210 @@
+"""An operator who makes backups while everything else happens, and restores one of them twice at the end.
+
+A backup must have each shard as of one moment after its start. Its keys also go into the history, as gets that took as
+long as the backup. A restored cluster has another shape, loses peers while it is filled, and must have the backup's keys.
+No version that it gives out may have been given out before, by the original or by the first restore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from io import BytesIO
+from random import Random
+from typing import NamedTuple
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.config import shard_of
+from shardkv.errors import Maybe, Unavailable
+from shardkv.limits import MAX_PAGE_BYTES
+from shardkv.machine.versioned import StoredRow, decode_row
+from shardkv.tools.backup.file import BackupReader, Header
+from shardkv.tools.backup.floor import SINCE_MS, floor_for, number_for
+from shardkv.tools.backup.frames import BadFile
+from shardkv.tools.backup.restore import Installer, first_config, publish
+from shardkv.tools.backup.source import ShardSource
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.take import ClusterBackup
+from shardkv.tools.simulate.clients import key_name
+from shardkv.tools.simulate.ledger import Ledger
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.testkit.history.history import History, Op
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.world import sub_rng
+
+SHARE = 0.2
+"""The probability that a seed has backups."""
+_STREAM = 24476
+"""With this one, no seed has backups that a test or the table of planted bugs keeps for another purpose."""
+EVERY_S = 2.0
+"""The mean pause between two of them."""
+
+
+class BackupBroken(AssertionError):
+    """A backup, or a cluster that was restored from it, is not what was promised."""
+
+
+def has_backups(seed: int) -> bool:
+    """Whether this seed has them."""
+    return sub_rng(seed, "trait", "backups", _STREAM).random() < SHARE
+
+
+class Taken(NamedTuple):
+    """A backup that was finished: when it began, its file, and its rows."""
+
+    began: float
+    data: bytes
+    rows: dict[bytes, StoredRow]
+
+
+class Backups:
+    """The backups of one world."""
+
+    def __init__(self, nemesis: Nemesis, history: History, ledger: Ledger) -> None:
+        self._nemesis = nemesis
+        self._world = nemesis.world
+        self._shape = shape = nemesis.shape
+        self._history = history
+        self._ledger = ledger
+        self._rng = nemesis.world.rng("backups")
+        self._router = nemesis.cluster.client(own_controller=None if shape.service else True)._router
+        self._taken: list[Taken] = []
+        self._chosen = Taken(0.0, b"", {})
+        self._small_page = max(shape.page_bytes, shape.rows * (shape.value_bytes + 50) // 4)
+        self._highest = 0
+        """Of the versions that restored clusters have given out."""
+
+    def _wall_ms(self) -> int:
+        return SINCE_MS + int(self._world.now() * 1000)
+
+    # --- backups -----------------------------------------------------------------------------------------------------
+
+    async def during_faults(self) -> None:
+        """One after another, for ever. Some give up."""
+        while True:
+            await trio.sleep(self._rng.expovariate(1 / EVERY_S))
+            with suppress(Unavailable):
+                await self.take(self._rng.choice((1.0, 10.0)))
+                self._nemesis.happened("a backup during the faults")
+
+    async def take(self, deadline_s: float = 30.0) -> None:
+        """Make a backup, and read it back. Raises `Unavailable` and `BackupBroken`."""
+        stream, began = BytesIO(), trio.current_time()
+        config = (await self._router.refresh()).current
+        page_bytes = self._rng.choice((self._small_page, MAX_PAGE_BYTES))
+        backup = ClusterBackup(self._router, self._wall_ms, deadline_s=deadline_s, page_bytes=page_bytes)
+        try:
+            await backup.write(stream, Header(b"simulated", len(config.shards), config.num, self._wall_ms()))
+            pages = BackupReader(BytesIO(stream.getvalue()), "a backup").pages()
+            rows = {key: decode_row(b"", key, row) for _, page in pages for key, row in zip(*page.rows, strict=True)}
+        except BadFile as error:
+            raise BackupBroken(str(error)) from error
+        self._taken.append(Taken(began, stream.getvalue(), rows))
+        if missing := [n for n in range(self._shape.rows) if b"row%d" % n not in rows]:
+            raise BackupBroken(f"a backup lacks {len(missing)} rows that were there from the beginning")
+        for key in map(key_name, range(self._shape.keys)):
+            number, row = self._history.begin("backup", "get", key, began), rows.get(key)
+            value, version = (None, None) if row is None else (row.value, row.version)
+            self._history.end(number, trio.current_time(), "ok" if row else "no key", value=value, version=version)
+
+    def check(self) -> None:
+        """When the clients are done: raise `BackupBroken` unless each shard of each backup is as of one moment."""
+        for taken in self._taken:
+            check_moments(taken, self._history.ops, self._shape.shards)
+
+    # --- restores ----------------------------------------------------------------------------------------------------
+
+    async def choose(self) -> None:
+        """Choose the backup to restore. If the faults have let none finish, a new one."""
+        while not self._taken:
+            with suppress(Unavailable):
+                await self.take()
+        self._chosen = self._rng.choice(self._taken)
+
+    async def restore(self, name: str) -> None:
+        """Restore the chosen backup into a new cluster, use that, and end it. Raises `BackupBroken`."""
+        taken, cluster = self._chosen, self._new_cluster(name)
+        with closing(Spool(BackupReader(BytesIO(taken.data), "a backup"), cluster._shards, self._wall_ms)) as keys:
+            floor = floor_for(keys.totals.header.num, keys.totals.changes, self._wall_ms())
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_crash_one, cluster, self._world.rng("restore", name))
+                with trio.move_on_after(self._rng.expovariate(1 / (0.2 + 5 * self._shape.disk.commit_s[1]))):
+                    await self._fill(cluster, keys, floor)  # it is killed, and run again
+                await self._fill(cluster, keys, floor)
+        await self._use(cluster, taken)
+        for group in cluster._raft_groups():
+            group.crash()
+        self._nemesis.happened("a backup is restored")
+
+    def _new_cluster(self, name: str) -> SimCluster:
+        rng, shape = self._rng, self._shape
+        cluster = SimCluster(
+            self._world,
+            controllers=1,
+            replicas=rng.choice((1, 1, 3)),
+            shards=rng.choice((1, 2, 5)),
+            service=True,
+            config=shape.raft,
+        )
+        cluster._hosts = self._nemesis.cluster._hosts
+        for gid in range(1, rng.choice((2, 3))):
+            cluster.group(gid)
+        for group in cluster._raft_groups():
+            group.names = {peer: f"{host}-{name}" for peer, host in group.names.items()}
+            group._watched, group._controllers = False, cluster.store._addresses
+            group.start()
+        return cluster
+
+    async def _fill(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
+        groups = {gid: cluster._servers(gid) for gid in cluster._groups}
+        config = first_config(keys.shards, groups, number_for(floor))
+        operator = cluster._controller()
+        rpc = self._world.net.rpc(cluster._client_host())
+        targets = {gid: GroupCaller(rpc, gid, at, rng=self._rng) for gid, at in groups.items()}
+        await Installer(config, page_bytes=self._small_page).install_all(ShardSource(keys, floor), targets)
+        await publish(operator.controller, config, groups, self._wall_ms)
+
+    async def _use(self, cluster: SimCluster, taken: Taken) -> None:
+        kv, control = cluster.client(), cluster.controller_client()
+        if len(cluster._groups) > 1:  # the floor must move with its shards
+            await control.leave([1], deadline_s=None)
+        found = {row.key: (row.version, row.value) async for row in kv.scan()}
+        for key in sorted(found.keys() | taken.rows.keys()):
+            row = taken.rows.get(key)
+            if row is None or found.get(key, row[:2] if row.expires_ms else None) != row[:2]:
+                raise BackupBroken(f"{key!r} is {found.get(key)!r:.60} after a restore, and {row!r:.60} in the backup")
+        highest = max([self._highest, *self._ledger.effects.values()])
+        for key in map(key_name, range(self._shape.keys)):
+            with suppress(Maybe):
+                version = await kv.put(key, b"after a restore")
+                if version <= highest:
+                    raise BackupBroken(f"after a restore {key!r} gets version {version}; {highest} was given out")
+                self._highest = max(self._highest, version)
+
+
+async def _crash_one(cluster: SimCluster, rng: Random) -> None:
+    await trio.sleep(rng.uniform(0, 1))
+    group = rng.choice(cluster._raft_groups())
+    peer = rng.choice(group.leaders() or sorted(group.peers))
+    group.crash(peer)
+    await trio.sleep(rng.uniform(0, 1))
+    group.start(peer)
+
+
+def check_moments(taken: Taken, ops: Sequence[Op], shards: int) -> None:
+    """The moment of a shard is after the backup began, after each put that it shows began, and before each put that it
+    lacks ended. Raises `BackupBroken` if there is no such moment."""
+    puts = [op for op in ops if (op.op, op.result) == ("put", "ok") and op.now and op.key in taken.rows]
+    after: dict[int, Op] = {}
+    for op in sorted(puts, key=lambda op: op.start):
+        if op.now == taken.rows[op.key].version:
+            after[shard_of(op.key, shards)] = op
+    for op in puts:
+        if (op.now or 0) > taken.rows[op.key].version:
+            shown = after.get(shard_of(op.key, shards))
+            if op.end < taken.began:
+                raise BackupBroken(f"a backup that began at {taken.began:.3f} lacks a write that had ended: {op}")
+            if shown is not None and op.end < shown.start:
+                raise BackupBroken(f"a shard of a backup has {shown}, and lacks the earlier {op}")

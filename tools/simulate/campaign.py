@@ -1,0 +1,123 @@
+"""Play many seeds in several processes, and add up the results.
+
+`python -m shardkv.tools.simulate.campaign SEED` plays one seed and prints the hash of its trace. This is how traces are
+compared between processes with different hash seeds.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import FIRST_COMPLETED, Executor, Future, wait
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+
+from shardkv.tools.common.workers import end_with, pool
+from shardkv.tools.simulate.run import PASSED, Outcome, play
+
+COMPARE_EVERY = 25
+"""One of so many seeds is played again in a process with another PYTHONHASHSEED. The traces must be equal."""
+
+
+@dataclass
+class Report:
+    """The result of a campaign. Times are in seconds. `marks` counts events, and `seeds_with` the seeds in which they
+    happened."""
+
+    seeds: int = 0
+    passed: int = 0
+    wall_s: float = 0.0
+    cpu_s: float = 0.0
+    virtual_s: float = 0.0
+    operations: int = 0
+    steps: int = 0
+    compared: int = 0
+    differing: list[int] = field(default_factory=list)
+    failures: list[Outcome] = field(default_factory=list)
+    marks: dict[str, int] = field(default_factory=dict)
+    seeds_with: dict[str, int] = field(default_factory=dict)
+
+    def add(self, outcome: Outcome) -> None:
+        """Add the result of one seed."""
+        self.seeds += 1
+        self.cpu_s += outcome.cpu_s
+        self.virtual_s += outcome.virtual_s
+        self.operations += outcome.operations
+        self.steps += outcome.steps
+        if outcome.verdict == PASSED:
+            self.passed += 1
+        else:
+            self.failures.append(outcome)
+        for name, count in outcome.marks.items():
+            self.marks[name] = self.marks.get(name, 0) + count
+            self.seeds_with[name] = self.seeds_with.get(name, 0) + 1
+
+
+def campaign(
+    seeds: Iterator[int],
+    *,
+    jobs: int = 1,
+    executor: Executor | None = None,
+    until: float | None = None,
+    stop_at: int | None = None,
+    invariants: bool = True,
+    compare_every: int = COMPARE_EVERY,
+    told: Callable[[Outcome], None] = lambda outcome: None,
+) -> Report:
+    """Play all seeds, but stop at the time `until` (of `time.monotonic`), or when `stop_at` of them have failed.
+
+    `jobs` seeds are played at the same time, in processes of this machine or by `executor`. Each of its workers must be a
+    process that plays one seed at a time. The executor stays open.
+    """
+    report = Report()
+    began = time.monotonic()
+    with pool(jobs, tasks_per_child=200) if executor is None else nullcontext(executor) as workers:
+        work = partial(play, invariants=invariants)
+        running: set[Future[Outcome]] = set()
+
+        def over() -> bool:
+            late = until is not None and time.monotonic() >= until
+            return late or (stop_at is not None and len(report.failures) >= stop_at)
+
+        while not over():
+            while len(running) < 2 * jobs and (seed := next(seeds, None)) is not None:
+                running.add(workers.submit(work, seed))
+            if not running:
+                break
+            done, running = wait(running, return_when=FIRST_COMPLETED)
+            for outcome in sorted((future.result() for future in done), key=lambda found: found.seed):
+                report.add(outcome)
+                told(outcome)
+                if compare_every and report.seeds % compare_every == 1:
+                    _compare(outcome, report)
+        wait([future for future in running if not future.cancel()])
+    report.failures.sort(key=lambda outcome: outcome.seed)
+    report.wall_s = time.monotonic() - began
+    return report
+
+
+def _compare(outcome: Outcome, report: Report) -> None:
+    report.compared += 1
+    if trace_elsewhere(outcome.seed, hash_seed=1 + outcome.seed % 1000) != outcome.trace:
+        report.differing.append(outcome.seed)
+
+
+def trace_elsewhere(seed: int, hash_seed: int) -> str:
+    """Play a seed in another process with this PYTHONHASHSEED, and return the hash of its trace."""
+    return subprocess.run(
+        [sys.executable, "-m", "shardkv.tools.simulate.campaign", str(seed)],
+        env={**os.environ, "PYTHONHASHSEED": str(hash_seed)},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout.strip()
+
+
+if __name__ == "__main__":
+    end_with(os.getppid())
+    print(play(int(sys.argv[1])).trace)

@@ -1,0 +1,116 @@
+"""The last phase of some worlds: the wall clocks of a group are corrected, and then it is down or suspended for a while.
+
+No key may expire early by that, and none may be read after its time, also not by the reads that wait for the group.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
+
+import trio
+
+from shardkv.config import shard_of
+from shardkv.ctrler.controller import Controller
+from shardkv.errors import Maybe, NoKey
+from shardkv.raftlog.group_clock import DRIFT
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import sub_rng
+
+RESTART, SUSPEND = "clocks are corrected before a full restart", "a group is suspended"
+SHARE = 0.5
+"""The probability that a seed has one of them."""
+
+LONG, BRIEF = b"{time}long", b"{time}brief"
+LONG_S = 1000.0
+READERS = 5
+
+
+class TimeBroken(AssertionError):
+    """A key has expired too early, or was read too late."""
+
+
+def drawn(seed: int) -> str:
+    """What happens in this seed: `RESTART`, `SUSPEND` or ""."""
+    rng = sub_rng(seed, "trait", "downtime")
+    return rng.choice((RESTART, RESTART, SUSPEND)) if rng.random() < SHARE else ""
+
+
+class Downtime:
+    """Plays the phase, in a cluster that works."""
+
+    def __init__(self, nemesis: Nemesis, controller: Controller, rng: Random) -> None:
+        self._nemesis = nemesis
+        self._world = nemesis.world
+        self._controller = controller
+        self._rng = rng
+        self._kv = nemesis.cluster.client()
+        shape = nemesis.shape
+        self._speed = (1 + DRIFT) / (1 - shape.drift)
+        """A group's time may run so much faster or slower than the world's."""
+        self._slack_s = 1 + 4 * shape.disk.commit_s[1]
+        """What a peer may lose when it stores the time, and when it tells it to a candidate."""
+
+    async def run(self, what: str) -> None:
+        """Raises `TimeBroken`."""
+        config = (await self._controller.init_controller()).current
+        group = self._nemesis.cluster.group(config.shards[shard_of(LONG, len(config.shards))])
+        long_began, long_ended = await self._put(LONG, LONG_S)
+        await self._correct(group)
+        brief_s = 1 + self._slack_s
+        _, brief_ended = await self._put(BRIEF, brief_s)
+        away_s = brief_s * self._speed + self._slack_s + self._rng.uniform(0, 3)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._restart if what == RESTART else self._suspend, group, away_s + 0.2)
+            await trio.sleep(away_s)
+            for _ in range(READERS):
+                nursery.start_soon(self._read_late, self._rng.random() < 0.5, brief_s, brief_ended)
+        asked = self._world.now()
+        left_s = 0.0
+        with suppress(NoKey):
+            left_s = await self._kv.ttl(LONG) or 0.0
+        least_s = LONG_S - (self._world.now() - long_began) * self._speed - self._slack_s
+        most_s = LONG_S - (asked - long_ended) / self._speed + self._slack_s
+        if not least_s <= left_s <= most_s:
+            raise TimeBroken(f"{what}: a key has {left_s:.1f} s left, not {least_s:.1f} to {most_s:.1f} s")
+        self._nemesis.happened(what)
+
+    async def _put(self, key: bytes, ttl_s: float) -> tuple[float, float]:
+        """Write a key that expires. Returns two times between which that happened."""
+        while True:
+            began = self._world.now()
+            with suppress(Maybe):  # where shards remember few sessions
+                await self._kv.put(key, b"", ttl=ttl_s)
+                return began, self._world.now()
+
+    async def _correct(self, group: SimGroup) -> None:
+        """Set all wall clocks, most of them alike, and wait until an idle peer has noticed."""
+        right_s = self._rng.choice((0.0, 3600.0, -3600.0, 3e7))
+        for name in group.names.values():
+            self._world.wall_offsets_s[name] = right_s if self._rng.random() < 0.8 else self._rng.uniform(-3e7, 3e7)
+        await trio.sleep(group._config.idle_heartbeat_s + self._slack_s)
+
+    async def _restart(self, group: SimGroup, seconds: float) -> None:
+        up = sorted(group.peers)
+        group.crash()
+        await trio.sleep(seconds)
+        group.start(*up)
+
+    async def _suspend(self, group: SimGroup, seconds: float) -> None:
+        """Messages that were under way wait for the peers, as in their sockets."""
+        hosts = [peer.host for peer in group.peers.values()]
+        for host in hosts:
+            host.pause()
+        await trio.sleep(seconds)
+        for host in hosts:
+            host.resume()
+
+    async def _read_late(self, scan: bool, ttl_s: float, written: float) -> None:
+        asked = self._world.now()
+        if scan:
+            there = bool([row async for row in self._kv.scan(prefix=BRIEF)])
+        else:
+            there = await self._kv.get(BRIEF, default=None) is not None
+        if there:
+            raise TimeBroken(f"a key for {ttl_s:.1f} s was read after {asked - written:.1f} s")

@@ -1,0 +1,179 @@
+"""Drills: rare events that random faults hardly ever bring about. Some worlds end with one.
+
+A drill begins when the cluster works again, with whatever the faults have left of it. It returns whether it was possible
+in this world.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+
+import trio
+
+from shardkv.config import shard_of
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.directory import server_names
+from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
+from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+
+WRONG_PAGES_S = 3.0
+"""For how long a source goes on sending wrong pages after the first copy was refused."""
+COPIES_MAX = 12
+"""More copies in this time are too many. A controller that pauses makes four, and two may be at work."""
+
+
+async def create(cluster: SimCluster, key: str) -> None:
+    """Write a key once. Where shards remember few sessions, the first attempt may end with `Maybe`."""
+    client = cluster.client()
+    while not await has(cluster, key):
+        with suppress(Maybe, VersionMismatch):
+            await client.put(key, RIGHT_VALUE, 0)
+
+
+async def has(cluster: SimCluster, key: str) -> bool:
+    """Whether the key is as `create` has written it."""
+    try:
+        return (await cluster.client().get(key)).value == RIGHT_VALUE
+    except NoKey:
+        return False
+
+
+def has_shard(group: SimGroup, shard: int, state: State) -> bool:
+    """Whether a peer of the group has the shard in this state."""
+    return any(
+        isinstance(peer.machine, VersionedMachine) and peer.machine.record(peer.node.view, shard).state is state
+        for peer in group.peers.values()
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Scene:
+    """What a drill works with. `alive` are the shard groups that are not lost."""
+
+    cluster: SimCluster
+    controller: Controller
+    ledger: Ledger
+    alive: list[int]
+    rng: Random
+
+    async def prepare_move(self) -> tuple[int, int] | None:
+        """A shard that has a row, and a group that it can move to. None if there is no such group."""
+        config = (await self.controller.init_controller()).current  # a dead controller's change may have come late
+        shard = shard_of(b"drill", len(config.shards))
+        targets = [gid for gid in self.alive if gid in config.groups and gid != config.shards[shard]]
+        if not targets:
+            return None
+        await create(self.cluster, "drill")
+        return shard, self.rng.choice(targets)
+
+
+async def copy_wrong_pages(scene: Scene) -> bool:
+    """The source of a shard sends wrong rows for a while. The target must refuse them, and the controller must pause."""
+    move, ledger = await scene.prepare_move(), scene.ledger
+    if move is None:
+        return False
+    ledger.wrong_pages = True
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scene.controller.move, *move)
+        while len(ledger.copies) < 2:
+            await trio.sleep(0.05)
+        await trio.sleep(WRONG_PAGES_S)
+        assert len(ledger.copies) <= COPIES_MAX, f"a shard was copied {len(ledger.copies)} times in {WRONG_PAGES_S} s"
+        ledger.wrong_pages = False
+    assert await has(scene.cluster, "drill"), "a wrong row was installed"
+    return True
+
+
+async def cancel_a_waiting_change(scene: Scene) -> bool:
+    """A change waits for a group that is down. Another controller cancels it, and the first one must notice."""
+    move = await scene.prepare_move()
+    if move is None:
+        return False
+    target, other = scene.cluster.group(move[1]), scene.cluster._controller().controller
+    up = sorted(target.peers)
+    target.crash()
+
+    async def cancel() -> None:
+        while (await other.read_state()).running is None:
+            await trio.sleep(0.05)
+        await trio.sleep(scene.rng.uniform(0.0, 2.0))
+        await other.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cancel)
+        with suppress(Refused):
+            await scene.controller.move(*move)
+    assert await has(scene.cluster, "drill")
+    target.start(*up)
+    return True
+
+
+async def restore_beside(scene: Scene) -> bool:
+    """Start a second cluster from copies of the disks. It must have the last write, and never write into the first one.
+
+    No simulated server refuses a caller from the other cluster. Real servers do, as a second defence.
+    """
+    old = scene.cluster
+    if not isinstance(old.store, SimGroup):
+        return False
+    await create(old, "drill")
+    new = old._start_copy("restored")
+    for group in new._raft_groups():
+        await group.wait_leader(float("inf"))
+    with suppress(KvError):  # its controllers do not know yet where its groups are
+        await new.client(deadline_s=1.0).put("drill restored", RIGHT_VALUE, 0)
+    controller = new._controller().controller
+    for gid, group in new._groups.items():
+        await controller.directory.report(
+            gid, dict(zip(server_names(gid, len(group.names)), group._addresses, strict=True))
+        )
+    assert await has(new, "drill"), "the restored cluster has lost a write"
+    await create(new, "drill restored")
+    assert not await has(old, "drill restored"), "the restored cluster wrote into the old one"
+    for group in new._raft_groups():
+        group.crash()
+    return True
+
+
+async def switch_a_source_off(scene: Scene) -> bool:
+    """A group is switched off before it has deleted a shard that has moved away. Then the shard moves again, and the
+    second group must delete it."""
+    config = (await scene.controller.init_controller()).current
+    shard = scene.rng.randrange(len(config.shards))
+    others = [gid for gid in scene.alive if gid in config.groups and gid != config.shards[shard]]
+    if len(others) < 2 or config.shards[shard] not in scene.alive:
+        return False
+    source, second = scene.cluster.group(config.shards[shard]), scene.cluster.group(others[0])
+    up = sorted(source.peers)
+    second_has = partial(has_shard, second, shard)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scene.controller.move, shard, second._gid)
+        await second._world._until(lambda: second_has(State.SERVING), 0.001)
+        source.crash()
+    await scene.controller.move(shard, others[1])
+    while second_has(State.FROZEN):
+        with suppress(KvError):
+            await scene.controller.cleaner.clean()
+        await trio.sleep(0.1)
+    source.start(*up)
+    return True
+
+
+Drill = Callable[[Scene], Awaitable[bool]]
+
+THREE_GROUPS: dict[str, Drill] = {"a source is switched off before it has deleted": switch_a_source_off}
+"""These need three groups. Few worlds have them, so all of those get one if they have no other drill."""
+
+DRILLS: dict[str, Drill] = {
+    "a shard is copied with wrong pages": copy_wrong_pages,
+    "a waiting change is cancelled": cancel_a_waiting_change,
+    "a restored cluster runs beside the old one": restore_beside,
+}

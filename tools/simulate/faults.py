@@ -1,0 +1,818 @@
+"""All faults of the simulation.
+
+To add one, write a function with `@fault(name, weight)` above it. It gets the nemesis, which knows whom a fault may
+hit, random numbers of its own, and about how many seconds to last. It causes the fault, waits, and ends it. It
+returns whether the fault happened. Seeds that do not get the new fault stay as they were.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+import trio
+
+from shardkv.ctrler.service import read_routing
+from shardkv.errors import KvError
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
+from shardkv.raftlog.integrity import Scrub
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.state import Leader
+from shardkv.raftlog.types import Mode
+from shardkv.store.engine import EngineFenced
+from shardkv.store.memory_engine import MemoryDisk
+from shardkv.tools.common.cuts import ISOLATE, MINORITY, ONE_WAY, RING, SPLIT, Link, between
+from shardkv.tools.simulate.changes import Changer
+from shardkv.tools.simulate.nemesis import Fault, Nemesis, PeerOf
+from shardkv.tools.simulate.old_copy import OldCopy
+from shardkv.tools.simulate.shape import draw
+from shardkv.tools.testkit.sim_cluster.cluster import SimKvServer
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
+from shardkv.tools.testkit.sim_cluster.world import sub_rng
+
+SHARE = 0.35
+"""The probability that a seed has a certain fault. Some bugs show only if other faults do not happen."""
+
+FAULTS: dict[str, Fault] = {}
+"""All faults, by name."""
+
+Act = Callable[[Nemesis, Random, float], Awaitable[bool]]
+
+
+def fault(name: str, weight: float, *, tcp: bool = False) -> Callable[[Act], Act]:
+    """Add the function below to `FAULTS`. See `Fault`."""
+
+    def enter(act: Act) -> Act:
+        assert name not in FAULTS, name
+        FAULTS[name] = Fault(name, weight, act, tcp)
+        return act
+
+    return enter
+
+
+def draw_faults(seed: int) -> list[Fault]:
+    """The faults of a seed. Some are more frequent than usual."""
+    found, tcp = [], draw(seed).tcp
+    for one in FAULTS.values():
+        rng = sub_rng(seed, "has fault", one.name)
+        if rng.random() < SHARE and (tcp or not one.tcp):
+            found.append(replace(one, weight=one.weight * rng.choice((0.5, 1.0, 1.0, 2.0))))
+    return found
+
+
+# --- crashes and pauses ----------------------------------------------------------------------------------------------
+
+
+async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerOf]) -> bool:
+    """Crash these peers. If group 0 is a single server, it sometimes crashes, too."""
+    store = nemesis.cluster.store
+    server = isinstance(store, SimKvServer) and rng.random() < 0.3
+    if server:
+        store.crash()
+    for group, peer in peers:
+        group.crash(peer)
+    await trio.sleep(seconds)
+    if nemesis.resting:
+        return True
+    if server:
+        store.start()
+    for group, peer in peers:
+        nemesis.start(group, peer)
+    return bool(peers) or server
+
+
+@fault("crash one", 3.0)
+async def crash_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash any peer."""
+    return await crash(nemesis, rng, seconds, nemesis.some(rng))
+
+
+@fault("crash a leader", 3.0)
+async def crash_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash the leader of any group."""
+    return await crash(nemesis, rng, seconds, nemesis.leader(rng))
+
+
+@fault("cut the power of a leader", 1.5)
+async def cut_the_power(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a leader so that no connection is closed: its followers notice only that it is silent."""
+    peers = nemesis.leader(rng)
+    for group, peer in peers:
+        group.peers[peer].host._powered = False
+    return await crash(nemesis, rng, seconds, peers)
+
+
+@fault("restart with the other lease setting", 1.0)
+async def change_the_lease(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a peer, often a leader. From its next start on it reads by a lease if it did not, or the other way round."""
+    peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.some(rng)
+    for group, peer in peers:
+        group._other_lease ^= {peer}
+    return await crash(nemesis, rng, seconds * rng.choice((0.0, 1.0)), peers)
+
+
+@fault("crash a majority", 1.0)
+async def crash_a_majority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a majority of a group."""
+    return await crash(nemesis, rng, seconds, nemesis.majority(rng))
+
+
+@fault("crash all", 0.6)
+async def crash_all(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash all peers of a group, or of all groups."""
+    groups = nemesis.groups() if rng.random() < 0.5 else [nemesis.group(rng)]
+    return await crash(nemesis, rng, seconds, [(group, peer) for group in groups for peer in sorted(group.peers)])
+
+
+@fault("crash new leaders", 2.0)
+async def crash_new_leaders(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """In one group, crash each new leader soon after its election (figure 8 of the paper). Its first entries may have
+    reached some of the other peers, or none."""
+    group = nemesis.group(rng)
+    known = _claims(group)
+
+    async def soon(peer: int) -> None:
+        await trio.sleep(rng.expovariate(1 / 0.05))
+        await crash(nemesis, rng, rng.expovariate(1 / 0.3), [(group, peer)])
+
+    before = len(known)
+    async with trio.open_nursery() as nursery:
+        with trio.move_on_after(2 * seconds):
+            while not nemesis.resting:
+                await nemesis.world._until(lambda: nemesis.resting or not _claims(group) <= known, 0.005)
+                for peer, term in sorted(_claims(group) - known):
+                    known.add((peer, term))
+                    nursery.start_soon(soon, peer)
+    return len(known) > before
+
+
+def _claims(group: SimGroup) -> set[tuple[int, int]]:
+    """The peers that believe that they lead, with their terms."""
+    return {(peer, group.peers[peer].node.core.state.term) for peer in group.leaders()}
+
+
+@fault("crash at a commit", 3.0)
+async def crash_at_a_commit(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a peer right after a commit, before anything else happens. Either one peer at any commit, or peers that
+    are installing a snapshot at one of its three commits."""
+    group = nemesis.group(rng)
+    installs = rng.random() < 0.5
+    chosen = sorted(group.peers) if installs else [peer for _, peer in nemesis.some(rng, 1, group)]
+    writers = [(peer, writer) for peer in chosen for writer in (group.peers[peer].log, group.peers[peer].state)]
+    died: list[int] = []
+    one_died = trio.Event()
+
+    def struck(peer: int, step: str) -> None:
+        alive = group.peers.get(peer)
+        if alive is None or (installs and (alive.node.core.state.installing is None or rng.random() < 0.5)):
+            return
+        died.append(peer)
+        one_died.set()
+        nemesis.mark(f"crash at a commit: {step}")
+        group.crash(peer)
+
+    for peer, writer in writers:
+        writer.trap = partial(struck, peer)
+    try:
+        with trio.move_on_after(seconds + (5.0 if installs else 1.0)):
+            await one_died.wait()
+    finally:
+        for _, writer in writers:
+            writer.trap = None
+    await trio.sleep(rng.expovariate(1 / 0.3))
+    for peer in died:
+        nemesis.start(group, peer)
+    return bool(died)
+
+
+async def pause(nemesis: Nemesis, seconds: float, peers: list[PeerOf]) -> bool:
+    """Pause these peers, like SIGSTOP."""
+    hosts = [group.peers[peer].host for group, peer in peers]
+    for host in hosts:
+        host.pause()
+    with nemesis.suffers("pause", [(host.name, "paused") for host in hosts]):
+        await trio.sleep(seconds)
+    for host in hosts:
+        host.resume()
+    return bool(hosts)
+
+
+@fault("pause", 2.0)
+async def pause_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Pause any peer."""
+    return await pause(nemesis, seconds, nemesis.some(rng))
+
+
+@fault("pause a leader", 2.0)
+async def pause_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Pause the leader of any group."""
+    return await pause(nemesis, seconds, nemesis.leader(rng))
+
+
+@fault("pause a leader that waits for answers", 3.0)
+async def pause_in_a_round(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Pause a leader while it waits for answers to its heartbeats, just long enough that another peer may be elected.
+    When it continues, it finds the old answers and could believe that it still leads."""
+    for group, peer in nemesis.leader(rng):
+        node = group.peers[peer].node
+
+        def asked(node: Node = node) -> bool:
+            role = node.core.state.role
+            return isinstance(role, Leader) and max(role.context_sent.values(), default=0.0) > node.clock() - 0.002
+
+        with trio.move_on_after(2 * group._config.heartbeat_s) as waiting:
+            await nemesis.world._until(asked, 0.001)
+        if not waiting.cancelled_caught and peer in group.peers:
+            pause_s = group._config.election_max_s - rng.uniform(1.0, 1.2) * group._config.heartbeat_s
+            return await pause(nemesis, pause_s, [(group, peer)])
+    return False
+
+
+@fault("set a wall clock", 1.0)
+async def set_a_wall_clock(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Change the wall clock of any host for good. Nothing may depend on wall clocks."""
+    name = rng.choice(sorted(nemesis.world.net.hosts))
+    nemesis.world.wall_offsets_s[name] = rng.uniform(-3e7, 3e7)
+    return True
+
+
+# --- the network -----------------------------------------------------------------------------------------------------
+
+
+@fault("isolate a leader", 3.0)
+async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Cut a leader off from its group, or from everybody."""
+    links = {link for group, peer in nemesis.leader(rng) for link in ISOLATE.draw(group._hosts(peer), rng)}
+    return await nemesis.cut(seconds, links)
+
+
+def _some_followers(group: SimGroup, leader: int, rng: Random) -> list[str]:
+    """The hosts of the leader's running followers: of all, or of any number."""
+    names = [group.names[peer] for peer in sorted(group.peers) if peer != leader]
+    return names if rng.random() < 0.5 else rng.sample(names, rng.randint(0, len(names)))
+
+
+@fault("break connections to a leader", 1.5)
+async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """The leader lives, and answers new dials."""
+    for group, leader in nemesis.leader(rng):
+        names = _some_followers(group, leader, rng)
+        for name in names:
+            nemesis.world.net._break(name, group.names[leader])
+        return bool(names)
+    return False
+
+
+@fault("refuse dials to a leader", 2.0)
+async def refuse_dials(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """A firewall rejects followers. To them the leader looks killed, but it lives, and clients reach it. The simulated
+    sockets have no firewall."""
+    for group, leader in [] if nemesis.shape.tcp else nemesis.leader(rng):
+        names, target = _some_followers(group, leader, rng), group.names[leader]
+        troubles = [(name, f"its dials to {target} are refused") for name in names]
+        with nemesis.world.net._rejecting(names, target), nemesis.suffers("cut", troubles):
+            await trio.sleep(seconds)
+        return bool(names)
+    return False
+
+
+@fault("leave a leader with a minority", 2.0)
+async def leave_with_a_minority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Cut a leader and a minority of its group off from the rest. The rest may elect another leader."""
+    for group, peer in nemesis.leader(rng):
+        links = MINORITY.draw(group._hosts(peer), rng)
+        return await nemesis.cut(seconds + 2 * group._config.election_max_s, links)
+    return False
+
+
+@fault("strand a leader", 2.0)
+async def strand_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Cut a leader off from its group, but not from the clients. The others elect a new leader, which compacts its
+    log up to its first entry. Then the network is repaired. The old leader has entries exactly where the snapshot
+    of the new one ends."""
+    for group, old in nemesis.leader(rng):
+        name = group.names[old]
+        if len(group.names) < 3:
+            return False
+        others = [other for other in group.names.values() if other != name]
+        cuts = between([name, *nemesis.clients()], others)
+        over = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(nemesis.cut, seconds + 3.0, cuts, over)
+            while not over.is_set():
+                await trio.sleep(0.02)
+                new = next((group.peers[peer].node for peer in group.leaders() if peer != old), None)
+                if new is not None and await _compacted_to_its_term(nemesis, new):
+                    over.set()
+        return True
+    return False
+
+
+async def _compacted_to_its_term(nemesis: Nemesis, node: Node) -> bool:
+    """Compact a leader's log as far as possible. Returns whether it now begins with the leader's own term, or later."""
+    with nemesis.compacting(node):
+        node.maintenance.compact()  # this compacts what is on disk already
+        await trio.sleep(0.02)
+    role, base = node.core.state.role, node.core.state.log.base
+    return isinstance(role, Leader) and base.index >= role.term_start
+
+
+@fault("overthrow a leader while it saves", 2.0)
+async def overthrow_while_it_saves(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Cut a leader with a slow disk off from its group, but not from the clients, until there is another leader. The
+    new leader overwrites entries that the old one is still saving."""
+    for group, old in nemesis.leader(rng):
+        if len(group.names) < 3:
+            return False
+        writer = group.peers[old].log
+        writer.conditions = replace(writer.conditions, stall=1.0, stall_s=(0.3, 0.9))
+        over = trio.Event()
+        async with trio.open_nursery() as nursery:
+            cuts = between([group.names[old]], group.names.values())
+            nursery.start_soon(nemesis.cut, seconds + 3.0, cuts, over)
+            await nemesis.world._until(partial(_overthrown, group, old, over), 0.01)
+            over.set()
+        await trio.sleep(0.5)
+        writer.conditions = nemesis.shape.disk
+        return True
+    return False
+
+
+def _overthrown(group: SimGroup, old: int, over: trio.Event) -> bool:
+    return over.is_set() or any(peer != old for peer in group.leaders())
+
+
+@fault("split", 2.0)
+async def split(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Divide all hosts into two sides."""
+    return await nemesis.cut(seconds, SPLIT.draw(nemesis.groups()[0]._hosts(), rng))
+
+
+@fault("ring", 1.0)
+async def ring(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Let each peer of a group reach a different majority."""
+    return await nemesis.cut(seconds, RING.draw(nemesis.group(rng)._hosts(), rng))
+
+
+@fault("one-way cut", 2.0)
+async def one_way_cut(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """A peer does not hear its group, or its group does not hear it."""
+    group = nemesis.group(rng)
+    peer = rng.choice(list(group.names))
+    return await nemesis.cut(seconds, ONE_WAY.draw(group._hosts(peer), rng))
+
+
+@fault("cut a group from another", 1.5)
+async def cut_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Cut a group off from another one, or from the clients."""
+    groups = nemesis.groups()
+    one = rng.choice(groups)
+    other = rng.choice([*(list(group.names.values()) for group in groups if group is not one), nemesis.clients()])
+    return await nemesis.cut(seconds, between(one.names.values(), other))
+
+
+@fault("bad link", 2.0)
+async def bad_link(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """One link loses and delays many messages, in one direction or both."""
+    net, names = nemesis.world.net, list(nemesis.group(rng).names.values())
+    if len(names) < 2:
+        return False
+    a, b = rng.sample(names, 2)
+    bad = replace(net.conditions, request_loss=0.5, reply_loss=0.5, delay_s=(0.01, 0.3))
+    links = [(a, b), (b, a)][: rng.randint(1, 2)]
+    for link in links:
+        net.links[link] = bad
+    await trio.sleep(seconds)
+    for link in links:
+        net.links.pop(link, None)
+    return True
+
+
+def _around_a_peer(nemesis: Nemesis, rng: Random) -> tuple[TcpNetwork, list[Link]]:
+    """The links to a peer, from it, or both. Often it is a leader."""
+    net, peers = nemesis.world.net, nemesis.leader(rng) if rng.random() < 0.6 else nemesis.some(rng)
+    assert isinstance(net, TcpNetwork)
+    names, ends = [group.names[peer] for group, peer in peers], rng.choice(((0,), (1,), (0, 1)))
+    return net, sorted(link for link in between(names, net.hosts) if any(link[end] in names for end in ends))
+
+
+@fault("narrow links", 1.5, tcp=True)
+async def narrow_links(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Bytes wait in the queues of links with little bandwidth."""
+    net, links = _around_a_peer(nemesis, rng)
+    net._bandwidths.update(dict.fromkeys(links, rng.choice((5_000, 50_000, 250_000))))
+    try:
+        await trio.sleep(2 * seconds)
+    finally:
+        for link in links:
+            net._bandwidths.pop(link, None)
+    return bool(links)
+
+
+@fault("swallowing connections", 0.7, tcp=True)
+async def swallow(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Connections pass nothing on, as behind a proxy that hangs. In the end it closes all that it has."""
+    net, links = _around_a_peer(nemesis, rng)
+    for link in links:
+        net.wire.net._swallow(*link)
+    try:
+        await trio.sleep(seconds + rng.choice((0.0, 6.0)))
+    finally:
+        for source, target in sorted({*links, *(link[::-1] for link in links)}):
+            net._break(source, target)
+    return bool(links)
+
+
+# --- disks -----------------------------------------------------------------------------------------------------------
+
+
+async def bad_disk(
+    nemesis: Nemesis, rng: Random, seconds: float, text: str, *, stall: float = 0.0, error: float = 0.0
+) -> bool:
+    """Make the disk of one peer bad, often of a leader. `stall` and `error` are the shares of commits that stall or
+    fail. If all stall, the disk hangs."""
+    peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.some(rng)
+    writers = [writer for group, peer in peers for writer in (group.peers[peer].log, group.peers[peer].state)]
+    for writer in writers:
+        stall_s = (6.0, 9.0) if stall == 1.0 else (0.05, 1.0)
+        writer.conditions = replace(writer.conditions, stall=stall, error=error, stall_s=stall_s)
+    with nemesis.suffers("disk", [(group.names[peer], text) for group, peer in peers]):
+        await trio.sleep(seconds)
+    for writer in writers:
+        writer.conditions = nemesis.shape.disk
+    return bool(writers)
+
+
+@fault("disk stalls", 2.0)
+async def disk_stalls(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Some commits take up to a second."""
+    return await bad_disk(nemesis, rng, seconds, "the disk stalls", stall=0.2)
+
+
+@fault("disk hangs", 0.4)
+async def disk_hangs(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """The disk hangs for so long that the peer ends itself."""
+    return await bad_disk(nemesis, rng, seconds, "the disk hangs", stall=1.0)
+
+
+@fault("slow state", 0.7, tcp=True)
+async def slow_state(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """The commits of a leader's state/ take seconds. Those of its log do not."""
+    slow = [group.peers[peer] for group, peer in nemesis.leader(rng)]
+    for alive in slow:
+        alive.state.conditions = replace(alive.state.conditions, stall=1.0, stall_s=(2.0, 4.0))
+    with nemesis.suffers("disk", [(alive.host.name, "state/ is slow") for alive in slow]):
+        await trio.sleep(seconds)
+    for alive in slow:
+        alive.state.conditions = nemesis.shape.disk
+    return bool(slow)
+
+
+@fault("disk errors", 1.0)
+async def disk_errors(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Some commits fail, which ends the peer."""
+    return await bad_disk(nemesis, rng, seconds, "the disk fails", error=0.2)
+
+
+@fault("no space", 0.7)
+async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """The disk of a leader is nearly full, or those of a majority. Often another program takes the rest."""
+    peers = nemesis.majority(rng) if rng.random() < 0.5 else nemesis.leader(rng)
+    if (
+        peers and rng.random() < 0.5
+    ):  # first nobody hears the group, so that it refuses repeated writes that it has already applied
+        answers = {(name, client) for name in peers[0][0].names.values() for client in nemesis.clients()}
+        await nemesis.cut(rng.uniform(0.1, 0.5), answers)
+    full = [group.peers[peer] for group, peer in peers if peer in group.peers]
+    taken = rng.random() < 0.5
+    for alive in full:
+        alive.node.no_space = True
+        if taken:
+            nemesis.mark("a disk filled by another program")
+            alive._fill_disk(rng.choice((0, rng.randrange(30))))
+    with nemesis.suffers("disk", [(alive.host.name, "the disk is full") for alive in full]):
+        await trio.sleep(seconds)
+    for alive in full:
+        alive._fill_disk(None)
+    return bool(full)
+
+
+def flip_a_bit(disk: MemoryDisk, rng: Random, *, often_the_last: bool = False) -> str | None:
+    """Flip a bit in a random record. Returns the name of its table, or None if there are no records."""
+    tables = [name for name, table in sorted(disk.tables.items()) if table.keys]
+    if not tables:
+        return None
+    table = rng.choice(tables)
+    keys = disk.tables[table].keys
+    disk.corrupt(table, keys[-1] if often_the_last and rng.random() < 0.3 else rng.choice(keys))
+    return table
+
+
+@fault("corrupt a record", 0.5)
+async def corrupt_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Flip a bit in a record of a peer. The peer counts as lost, and must notice the damage before it says anything
+    wrong."""
+    for group, peer in nemesis.some(rng):
+        name = group.names[peer]
+        disks = [disk for (host, _), disk in sorted(nemesis.world._disks.items()) if host == name]
+        if not nemesis.spare(group, name) or flip_a_bit(rng.choice(disks), rng) is None:
+            return False
+        nemesis.lost.add(name)
+        await trio.sleep(seconds)
+        group.crash(peer)
+        found = nemesis.start(group, peer, although_lost=True)
+        nemesis.mark("corruption found at start" if found else "corruption not read at start")
+        return True
+    return False
+
+
+@fault("lose a disk", 0.5)
+async def lose_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a peer and lose its disk. It has forgotten its promises, so it must not start again."""
+    for group, peer in nemesis.some(rng):
+        name = group.names[peer]
+        if nemesis.bad(name) or not nemesis.spare(group, name):
+            return False
+        nemesis.lost.add(name)
+        group.crash(peer)
+        for place in [place for place in nemesis.world._disks if place[0] == name]:
+            del nemesis.world._disks[place]
+        await trio.sleep(seconds)
+        nemesis.start(group, peer, although_lost=True)
+        return True
+    return False
+
+
+@fault("make a new peer on an emptied disk", 1.0)
+async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a peer, lose its disk, and run `serve --new`. Its group knows the peer, so it must end."""
+    for group, peer in nemesis.some(rng):
+        name = group.names[peer]
+        if nemesis.bad(name) or not nemesis.spare(group, name):
+            return False
+        nemesis.lost.add(name)
+        group.crash(peer)
+        await trio.sleep(seconds)
+        if not nemesis.resting:
+            group._start_new(peer)
+        return True
+    return False
+
+
+# --- disks that the group repairs ------------------------------------------------------------------------------------
+# Such a peer must always start again, and is fully checked once it is repaired. The other peers of its group must be a
+# majority: if more disks are damaged at once, acknowledged data may really be lost.
+
+
+def _one_to_damage(nemesis: Nemesis, rng: Random) -> PeerOf | None:
+    for group, peer in nemesis.some(rng):
+        name = group.names[peer]
+        if name not in nemesis.damaged and nemesis.spare(group, name):
+            nemesis.damaged.add(name)
+            return group, peer
+    return None
+
+
+@fault("heal a record", 2.0)
+async def heal_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Flip a bit. The peer finds it in a check of its disk, at a start, or when it reads the record."""
+    chosen = _one_to_damage(nemesis, rng)
+    if chosen is None:
+        return False
+    group, peer = chosen
+    if rng.random() < 0.3 and await damaged_in_need(nemesis, group, peer, seconds):
+        await _wait_until_whole(nemesis, group, peer)
+        nemesis.mark("healed: log/entries, in need")
+        return True
+    kind = rng.choice(("log", "log", "state"))
+    table = flip_a_bit(nemesis.world._disks[group.names[peer], kind], rng, often_the_last=True) or ""
+    way = rng.choice(("scrub", "crash", "nobody looks"))
+    if way == "scrub":
+        _scrubbed_clean(group, peer)
+    await trio.sleep(seconds)
+    if way == "crash":
+        group.crash(peer)
+        await trio.sleep(rng.expovariate(1 / 0.3))
+        nemesis.start(group, peer)
+    await _wait_until_whole(nemesis, group, peer)
+    nemesis.mark(f"healed: {kind}/{table.partition('@')[0]}, {way}")
+    return True
+
+
+async def damaged_in_need(nemesis: Nemesis, group: SimGroup, peer: int, seconds: float) -> bool:
+    """Damage the last entry when it is needed most: a bare majority has it, and the leader of that majority crashes.
+    The remaining peers are a majority, but must not elect a leader without this entry."""
+    leaders = [leader for leader in group.leaders() if leader != peer]
+    others = [other for other in sorted(group.peers) if other != peer and other not in leaders]
+    behind = [group.names[other] for other in others[: len(group.names) - group._membership.quorum]]
+    if not leaders or not behind:
+        return False
+    with nemesis.world.cut(between(behind, [name for name in group.names.values() if name not in behind])):
+        await trio.sleep(seconds)
+        group.crash(peer, *leaders)
+        log = nemesis.world._disks[group.names[peer], "log"]
+        if keys := log.tables["entries"].keys:
+            log.corrupt("entries", keys[-1])
+    nemesis.start(group, peer)
+    await trio.sleep(seconds + 4 * group._config.election_max_s)
+    for leader in leaders:
+        nemesis.start(group, leader)
+    return True
+
+
+def _scrubbed_clean(group: SimGroup, peer: int) -> bool:
+    """Check the whole disk of a peer. Returns whether everything was in order. A peer whose state is damaged ends,
+    and starts again."""
+    alive = group.peers.get(peer)
+    if alive is None:
+        return False
+    scrub = Scrub(alive.node, None)
+    try:
+        scrub.whole_round()
+    except EngineFenced:
+        return False
+    return scrub.found == 0
+
+
+async def _wait_until_whole(nemesis: Nemesis, group: SimGroup, peer: int) -> None:
+    """Wait until the peer counts as a voter, has its state, and has no damage on its disk."""
+    while True:
+        await trio.sleep(0.2)
+        alive = group.peers.get(peer)
+        if alive is None:
+            continue
+        state = alive.node.core.state
+        if state.mode is Mode.RECOVERING:
+            nemesis.mark("healing: recovering")
+        elif state.needs_snapshot:
+            nemesis.mark("healing: waits for a snapshot")
+        elif _scrubbed_clean(group, peer):
+            nemesis.damaged.discard(group.names[peer])
+            return
+
+
+@fault("replace a disk", 1.0)
+async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Lose a disk, and let the group admit a replacement. If nobody can do that in time, the peer is lost."""
+    chosen = _one_to_damage(nemesis, rng)
+    if chosen is None:
+        return False
+    group, peer = chosen
+    name = group.names[peer]
+    nemesis.away.add(name)
+    group.crash(peer)
+    await trio.sleep(seconds)
+    taken = await group._replace(peer)
+    nemesis.away.discard(name)
+    if not taken:
+        nemesis.lost.add(name)
+        return False
+    await _wait_until_whole(nemesis, group, peer)
+    return True
+
+
+@fault("put back to an old copy", 2.0)
+async def put_back_to_an_old_copy(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Copy the disks of a peer, and later start it from the copy. See `OldCopy`."""
+    chosen = _one_to_damage(nemesis, rng)
+    if chosen is None:
+        return False
+    group, peer = chosen
+    if peer in group.leaders():  # so that it no longer leads, and its copy has entries that are never committed
+        await nemesis.cut(3 * group._config.election_max_s, between([group.names[peer]], group.names.values()))
+    copy = OldCopy(nemesis, group, peer)
+    await trio.sleep(0.2 + seconds)
+    if not await copy.put_back():
+        nemesis.damaged.discard(group.names[peer])
+        return False
+    await _wait_until_whole(nemesis, group, peer)
+    copy.filled()
+    return True
+
+
+# --- what a group does itself ----------------------------------------------------------------------------------------
+
+
+@fault("transfer leadership", 2.0)
+async def transfer_leadership(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Ask a leader to hand over to any peer, which may be down."""
+    for group, peer in nemesis.leader(rng):
+        node = group.peers[peer].node
+        return node.core.transfer(rng.choice(sorted(group.names)), node.clock())
+    return False
+
+
+@fault("compact", 2.0)
+async def compact(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Compact the log of a leader completely for a while, so that peers that are behind need a snapshot."""
+    for group, peer in nemesis.leader(rng):
+        with nemesis.compacting(group.peers[peer].node):
+            await trio.sleep(seconds)
+        return True
+    return False
+
+
+# --- controllers -----------------------------------------------------------------------------------------------------
+
+
+def _controllers(nemesis: Nemesis) -> dict[str, Changer]:
+    """The running controllers on hosts of clients, by host."""
+    controllers = [(changer.controller, changer) for changer in nemesis.changers]
+    return {found.host.name: changer for found, changer in controllers if found is not None and found.host.alive}
+
+
+@fault("crash a controller", 1.5)
+async def crash_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a controller in the middle of whatever it does."""
+    alive = _controllers(nemesis)
+    if alive:
+        rng.choice(list(alive.values())).crash()
+    return bool(alive)
+
+
+@fault("cut a controller", 1.5)
+async def cut_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Cut a controller off from everybody."""
+    names = list(_controllers(nemesis))
+    return bool(names) and await nemesis.cut(seconds, between([rng.choice(names)], nemesis.world.net.hosts))
+
+
+@fault("slow a controller", 2.0)
+async def slow_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Delay or lose what a controller sends to some groups, and their answers. Meanwhile other controllers finish its
+    change and begin the next one."""
+    names, net = list(_controllers(nemesis)), nemesis.world.net
+    if not names:
+        return False
+    loss = rng.choice((0.0, 0.5))
+    slow = replace(net.conditions, delay_s=(0.01, 0.9), request_loss=loss, reply_loss=loss)
+    groups = [group for group in nemesis.groups() if rng.random() < 0.7]
+    links = between([rng.choice(names)], [peer for group in groups for peer in group.names.values()])
+    net.links |= dict.fromkeys(sorted(links), slow)
+    await trio.sleep(2 * seconds)
+    for link in links:
+        net.links.pop(link, None)
+    return bool(links)
+
+
+@fault("cancel a change", 2.0)
+async def cancel_a_change(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Cancel a change at any moment, as an operator could."""
+    controller = nemesis.cluster._controller().controller
+    with trio.move_on_after(10 * seconds), suppress(KvError):
+        while (await controller.read_state()).running is None:
+            await trio.sleep(0.01)
+        await trio.sleep(rng.expovariate(1 / 0.1))
+        await controller.cancel()
+        return True
+    return False
+
+
+@fault("a group dies for good", 1.0)
+async def a_group_dies(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Lose a whole group for good, while it gets its first shards, or after it has left and before it has deleted its
+    shards. It owns nothing, so no key is lost."""
+    state = rng.choice((State.STAGING, State.FROZEN))
+
+    def found() -> list[SimGroup]:
+        return [group for group in nemesis.groups() if _owns_nothing(nemesis, group, state)]
+
+    with trio.move_on_after(20 * seconds):
+        while not (groups := found()):  # check again: much may happen before this task runs
+            await nemesis.world._until(lambda: bool(found()), 0.02)
+        group = rng.choice(groups)
+        group.crash()
+        nemesis.gone.add(group._gid)
+        nemesis.lost |= set(group.names.values())
+        for changer in nemesis.changers:
+            changer.gone.add(group._gid)
+        return True
+    return False
+
+
+def _owns_nothing(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
+    """Whether a group has shards in this state, but serves none, also according to the current configuration."""
+    store, peers = nemesis.cluster.store, list(group.peers.values())
+    if group._gid == 0 or not isinstance(store, SimGroup) or not store.peers or len(peers) < len(group.names):
+        return False
+    if any(nemesis.bad(name) for name in group.names.values()) or len(nemesis.groups()) < 3:
+        return False
+    states: set[State] = set()
+    for peer in peers:
+        states |= nemesis.states(peer)
+        if State.SERVING in states:  # most groups do: then the other peers need not be asked
+            return False
+    if state not in states:
+        return False
+    known = [
+        read_routing(peer.machine, peer.node.view, nemesis.shape.shards)
+        for peer in store.peers.values()
+        if isinstance(peer.machine, VersionedMachine)
+        and not nemesis.bad(peer.host.name)  # it may be damaged just there
+    ]
+    return bool(known) and group._gid not in max(known, key=lambda routing: routing.current.num).current.groups

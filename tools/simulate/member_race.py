@@ -1,0 +1,163 @@
+"""A last phase of worlds with real peers: two operators add and remove the same member of a group, while its leaders crash.
+
+They overlap, interrupt and repeat the real procedures, with equal and with different addresses. The check: each success has
+its effect unless a later one has undone it, no two disks get one incarnation, and no acknowledged write is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import trio
+
+from shardkv.client.api import make_group_client
+from shardkv.errors import Refused, Unavailable
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.members import GroupMembers
+from shardkv.peer.settings import PeerSettings
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.types import LEVEL, LogId, Membership
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.procedures.member_change import MemberChange
+from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.running import open_cluster
+from shardkv.tools.simulate.members import MembersBroken
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.tcp import CLUSTER, TOKENS, TcpHost
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+
+PHASE = "two operators add and remove one peer"
+GID = 196
+
+Command = Callable[[MemberChange, GroupMembers], Awaitable[object]]
+
+
+class MemberRace:
+    """Plays the phase, on a group of its own."""
+
+    def __init__(self, world: SimWorld, rng: Random) -> None:
+        self._world, self._rng = world, rng
+        self._group = group = SimGroup(world, GID, rng.choice((2, 3)), KvMachine, level=LEVEL)
+        group._watched = False  # the watch knows one disk of each peer
+        self._peer = len(group.names)
+        self._known = KnownPeers(
+            group._addresses, {GID: dict(enumerate(group._addresses))}, CLUSTER, TOKENS[Role.ADMIN]
+        )
+        self._desks = [world._host(f"desk-{GID}-{number}") for number in range(2)]
+        rpc = world.net.rpc(world._host(f"client-{GID}-0"))
+        self._kv = make_group_client(rpc, group._addresses, rng, gid=GID, deadline_s=None)
+        self._writes = 0
+        self._added: set[str] = set()
+        """The addresses for which `peer add` has succeeded."""
+        self._disks: dict[int, LogId] = {}
+        """By incarnation: up to where each admitted disk must recover."""
+
+    def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
+        """What is to be done in turn, each with the words for its end. A step raises `MembersBroken`."""
+        yield "two operators have added one peer", self._add
+        yield "two disks of one learner are admitted", self._admit
+        if self._rng.random() < 0.7:
+            yield "only the last disk of a learner votes", self._start
+        yield "two operators have removed one peer", self._remove
+
+    async def _operator(self, desk: TcpHost, command: Command) -> None:
+        """Run a command until it succeeds. The first runs may be interrupted."""
+
+        async def run() -> None:
+            async with open_cluster(self._known) as remote:
+                change = MemberChange(remote, GID, self._peer, lambda line: None, lambda line: None)
+                await command(change, await change.members())
+
+        limits = [10 ** self._rng.uniform(-2, 0) for _ in range(self._rng.randrange(3))]
+        while True:
+            await trio.sleep(self._rng.choice((0.001, 0.001, 0.05, 0.5)))
+            with trio.move_on_after(limits.pop() if limits else float("inf")), suppress(Refused, Unavailable):
+                return await desk.machine.run(run)
+
+    async def _race(self, *commands: Command) -> Membership:
+        """Run the commands at once, with a write and a crash. Returns the committed members afterwards."""
+        group = self._group
+        async with trio.open_nursery() as nursery:
+            for desk, command in zip(self._desks, commands, strict=True):
+                assert isinstance(desk, TcpHost)
+                nursery.start_soon(self._operator, desk, command)
+            nursery.start_soon(self._write)
+            await trio.sleep(10 ** self._rng.uniform(-2, 0))
+            for leader in group.leaders()[: self._rng.randrange(2)]:
+                group.crash(leader)
+                await trio.sleep(self._rng.uniform(0, 0.5))
+                group.start(leader)
+        return await self._write()
+
+    async def _write(self) -> Membership:
+        """Returns the committed members afterwards."""
+        self._writes += 1
+        if (count := await self._kv.add("writes", 1)) != self._writes:
+            raise MembersBroken(f"group {GID} has {count} of {self._writes} acknowledged writes")
+        states = [peer.node.core.state for peer in self._group.peers.values()]
+        return max(states, key=lambda state: state.commit).committed_membership
+
+    async def _peer_add(self, machine: str, change: MemberChange, found: GroupMembers) -> None:
+        address = self._world.net._address(f"server-{GID}-{self._peer}-{machine}")
+        with suppress(Refused, ClusterError):
+            await change.add(found, address)
+            self._added.add(address)
+
+    def _require_one_success(self) -> None:
+        if len(self._added) != 1:
+            raise MembersBroken(f"`peer add` of one member has succeeded for the addresses {sorted(self._added)}")
+
+    async def _add(self) -> None:
+        self._group.start()
+        await self._write()
+        members = await self._race(partial(self._peer_add, "a"), partial(self._peer_add, self._rng.choice("abb")))
+        self._require_one_success()
+        if members.awaited != {self._peer: min(self._added)}:
+            raise MembersBroken(f"`peer add` has succeeded for {min(self._added)}, but the group has {members}")
+
+    async def _admit(self) -> None:
+        """Both make a first start with the same settings file."""
+        peer, address, written = self._peer, parse_address(min(self._added)), dict((await self._write()).learners)
+        settings = PeerSettings(CLUSTER, GID, peer, Path(), address, {peer: address}, written)
+
+        async def first_start(change: MemberChange, found: GroupMembers) -> None:
+            made, at = await change.admit(found, settings)
+            if made.incarnation in self._disks:
+                raise MembersBroken(f"two disks of {change.name} have the incarnation {made.incarnation}")
+            self._disks[made.incarnation] = at
+
+        members = await self._race(first_start, first_start)
+        if members.incarnation_of(peer) != max(self._disks):
+            raise MembersBroken(f"the disk with incarnation {max(self._disks)} is locked out of {members}")
+
+    def _boot(self, incarnation: int) -> None:
+        group, peer = self._group, self._peer
+        group.names[peer], group._incarnations[peer] = parse_address(min(self._added))[0], incarnation
+        group._lose_disks(peer)
+        group._succeed(peer, self._disks[incarnation])
+
+    async def _start(self) -> None:
+        self._boot(min(self._disks))
+        await trio.sleep(1.5)
+        if (await self._write()).is_voter(self._peer):
+            raise MembersBroken(f"peer {self._peer} has become a voter with a disk that was shut out")
+        self._boot(max(self._disks))
+
+        async def wait(change: MemberChange, found: GroupMembers) -> None:
+            await change.until_it_votes(await change.add(found, min(self._added)))
+
+        if not (await self._race(wait, partial(self._peer_add, self._rng.choice("ab")))).is_voter(self._peer):
+            raise MembersBroken(f"`peer add --wait` has succeeded, but peer {self._peer} is no voter")
+
+    async def _remove(self) -> None:
+        others: list[Command] = [MemberChange.remove, partial(self._peer_add, "a"), partial(self._peer_add, "b")]
+        members = await self._race(MemberChange.remove, self._rng.choice(others))
+        self._require_one_success()
+        if not members.has_removed(self._peer) or members.additions:
+            raise MembersBroken(f"`peer remove` has succeeded for peer {self._peer}, but the group has {members}")
+        self._group.crash()

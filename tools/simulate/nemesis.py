@@ -1,0 +1,232 @@
+"""When faults happen in a simulated world, whom they may hit, and what they must leave intact.
+
+The faults themselves are in `faults.py`. Each kind of fault has its own pace and its own random numbers. So a new
+kind does not change when the others happen, or whom they hit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from random import Random
+
+import trio
+
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
+from shardkv.raftlog.node import Node
+from shardkv.store.engine import StoreError
+from shardkv.tools.common.cuts import Link
+from shardkv.tools.simulate.changes import Changer
+from shardkv.tools.simulate.shape import Shape
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+
+PeerOf = tuple[SimGroup, int]
+"""A peer of a group, running or not."""
+
+USUAL_WEIGHT = 23.0
+"""The average sum of the weights of a seed's faults. With this sum, a fault happens every `Shape.fault_every_s`
+seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A kind of fault. `weight` says how often it happens, compared with others. `act(nemesis, rng, seconds)` causes
+    it, lets it last for about so long, and ends it. It returns whether the fault happened at all. With `tcp`, only
+    seeds over TCP have it."""
+
+    name: str
+    weight: float
+    act: Callable[[Nemesis, Random, float], Awaitable[bool]]
+    tcp: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """What a fault did to one peer, for the picture. `kind` is "pause", "disk" or "cut"."""
+
+    peer: str
+    kind: str
+    begin: float
+    end: float
+    text: str
+
+
+class Nemesis:
+    """Injects the faults of one world. Faults use its public methods."""
+
+    def __init__(
+        self, world: SimWorld, cluster: SimCluster, shape: Shape, changers: list[Changer], faults: list[Fault]
+    ) -> None:
+        self.world = world
+        self.cluster = cluster
+        self.shape = shape
+        self.changers = changers
+        self.faults = faults
+        self.marks: dict[str, int] = {}
+        """How often each fault happened, and other events that are worth counting."""
+        self.lost: set[str] = set()
+        """Peers that are lost for good. Each group has a majority without them and without the damaged ones."""
+        self.damaged: set[str] = set()
+        """Peers with damaged disks. They should repair themselves, and it is not yet known that they have."""
+        self.away: set[str] = set()
+        """Those of them that have no disk yet."""
+        self.gone: set[int] = set()
+        """Groups that are lost for good. They had no shards."""
+        self.troubles: list[Trouble] = []
+        self.resting = False
+        """Whether the faults are over. From then on, only the last phase of the run starts peers."""
+        self._compacting: dict[Node, int] = {}
+
+    async def run(self) -> None:
+        """Inject faults until cancelled. Several may happen at the same time. Peers that end because of their disks
+        are started again."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._supervise)
+            for fault in self.faults:
+                nursery.start_soon(self._again_and_again, fault, nursery)
+
+    async def _again_and_again(self, fault: Fault, nursery: trio.Nursery) -> None:
+        rng = self.world.rng("fault", fault.name)
+        rate = fault.weight / USUAL_WEIGHT / self.shape.fault_every_s
+        number = 0
+        while True:
+            await trio.sleep(rng.expovariate(rate))
+            number += 1
+            own = self.world.rng("fault", fault.name, number)
+            nursery.start_soon(self._once, fault, own, rng.expovariate(1 / self.shape.fault_s))
+
+    async def _once(self, fault: Fault, rng: Random, seconds: float) -> None:
+        self.world._trace.add("fault", self.world.now(), fault.name, f"{seconds:.3f}")
+        if await fault.act(self, rng, seconds):
+            self.mark(fault.name)
+
+    async def _supervise(self) -> None:
+        """Start peers again that have ended because of their disks, unless they are lost."""
+        rng = self.world.rng("supervisor")
+        while True:
+            await trio.sleep(0.5 + rng.random())
+            for group in self.groups():
+                for peer, _ in list(group._died):
+                    if peer not in group.peers:
+                        self.start(group, peer)
+                group._died.clear()
+
+    def mark(self, name: str) -> None:
+        """Count an event."""
+        self.marks[name] = self.marks.get(name, 0) + 1
+
+    def happened(self, name: str) -> None:
+        """Count an event that was not drawn as a fault, and show it among them in the run's story."""
+        self.world._trace.add("fault", self.world.now(), name, "0.000")
+        self.mark(name)
+
+    @contextmanager
+    def suffers(self, kind: str, peers: Iterable[tuple[str, str]]) -> Iterator[None]:
+        """While the block runs, these peers have this trouble. `peers` are pairs of a name and a text."""
+        begin = self.world.now()
+        try:
+            yield
+        finally:
+            end = self.world.now()
+            self.troubles += [Trouble(peer, kind, begin, end, text) for peer, text in peers]
+
+    # --- whom -----------------------------------------------------------------------------------------------------
+
+    def groups(self) -> list[SimGroup]:
+        """All Raft groups that are not lost, the controllers first."""
+        return [group for group in self.cluster._raft_groups() if group._gid not in self.gone]
+
+    def group(self, rng: Random) -> SimGroup:
+        """A random group."""
+        return rng.choice(self.groups())
+
+    def some(self, rng: Random, count: int = 1, group: SimGroup | None = None) -> list[PeerOf]:
+        """Up to `count` random peers of a group that are running."""
+        group = group or self.group(rng)
+        up = sorted(group.peers)
+        return [(group, peer) for peer in rng.sample(up, min(count, len(up)))]
+
+    def states(self, peer: SimPeer) -> set[State]:
+        """The states of the shards that a peer has."""
+        machine = peer.machine
+        assert isinstance(machine, VersionedMachine)
+        return {machine.record(peer.node.view, shard).state for shard in range(machine.shard_count(peer.node.view))}
+
+    def leader(self, rng: Random) -> list[PeerOf]:
+        """The leader of a random group, if it has one."""
+        group = self.group(rng)
+        return [(group, peer) for peer in group.leaders()[:1]]
+
+    def majority(self, rng: Random) -> list[PeerOf]:
+        """Enough peers of a random group to be a majority."""
+        group = self.group(rng)
+        return self.some(rng, group._membership.quorum, group)
+
+    def clients(self) -> list[str]:
+        """The hosts that are not peers: those of clients and their controllers."""
+        return [host for host in sorted(self.world.net.hosts) if not host.startswith("server")]
+
+    # --- peers that are lost or damaged ---------------------------------------------------------------------------
+
+    def bad(self, name: str) -> bool:
+        """Whether a peer is lost, or damaged and not known to be repaired. Nothing may depend on it."""
+        return name in self.lost or name in self.damaged
+
+    def spare(self, group: SimGroup, name: str) -> bool:
+        """Whether the group has a majority of good peers without this one."""
+        gone = {other for other in group.names.values() if self.bad(other)} | {name}
+        return len(group.names) - len(gone) >= group._membership.quorum
+
+    def start(self, group: SimGroup, peer: int, *, although_lost: bool = False) -> bool:
+        """Start a peer from its disk. Returns whether the disk was refused. A lost peer may try with `although_lost`:
+        it runs until somebody reads the damaged record, but nothing may depend on it."""
+        name = group.names[peer]
+        away = name in self.away or (name in self.lost and not although_lost)
+        if self.resting or peer in group.peers or away:
+            return False
+        try:
+            group.start(peer)
+        except StoreError:
+            assert name in self.lost, f"{name} refuses a disk that nobody damaged"
+            return True
+        return False
+
+    # --- what several faults do -----------------------------------------------------------------------------------
+
+    async def cut(self, seconds: float, links: set[Link], over: trio.Event | None = None) -> bool:
+        """Cut these links for `seconds`, or until `over` is set. Afterwards `over` is always set."""
+        over = trio.Event() if over is None else over
+        with self.world.cut(links):
+            with self.suffers("cut", cut_off(links)), trio.move_on_after(seconds):
+                await over.wait()
+            over.set()
+        return bool(links)
+
+    @contextmanager
+    def compacting(self, node: Node) -> Iterator[None]:
+        """While the block runs, the node compacts its log as far as possible. Blocks may overlap."""
+        self._compacting[node] = self._compacting.get(node, 0) + 1
+        node.limits = replace(node.limits, log_bytes=1, keep_bytes=0)
+        try:
+            yield
+        finally:
+            self._compacting[node] -= 1
+            if not self._compacting[node]:
+                node.limits = self.shape.limits
+
+
+def cut_off(cuts: set[Link]) -> list[tuple[str, str]]:
+    """For each peer in these cuts: whom it cannot reach, and who cannot reach it."""
+    found = []
+    for peer in sorted({name for cut in cuts for name in cut if name.startswith("server")}):
+        to = sorted(target for source, target in cuts if source == peer)
+        by = sorted(source for source, target in cuts if target == peer)
+        text = f"cut off from {', '.join(to)}" if to else ""
+        if by != to:
+            text += f"{'; ' if text and by else ''}{'not reached by ' + ', '.join(by) if by else ''}"
+        found.append((peer, text))
+    return found

@@ -1,0 +1,153 @@
+"""The last phases of some worlds: what a client must live through, while its group is well.
+
+* The only controller that it was given is gone.
+* All controllers are down, and its group loses its leader.
+* Its shard has forgotten sessions long ago, and its first write is sent twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from random import Random
+
+import trio
+
+from shardkv.client.api import Client, make_client
+from shardkv.client.group_caller import FIRST_LATE_S
+from shardkv.client.in_flight import call_each
+from shardkv.client.watch import SILENT_S, STEP_S
+from shardkv.config import shard_of
+from shardkv.ctrler.controller import Controller
+from shardkv.errors import Maybe
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.shape import Shape
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import sub_rng
+
+ONE_CONTROLLER = "the only controller that a client was given is gone"
+NO_CONTROLLERS = "a group loses its leader while all controllers are down"
+AGED = "a new client writes to a shard that has forgotten sessions"
+SHARE = 0.5
+"""The probability of each, in a world in which it is possible."""
+
+KEY, LOCK = b"{outage}key", b"{outage}lock"
+AWAY_S = (0.1, 2.0, SILENT_S + STEP_S + 1)
+"""How long the leader is down. After the longest time, the requests of a watch have given up once."""
+AGED_SESSIONS_MAX = 50
+"""Shards that remember more sessions are not aged: that would take too long."""
+
+
+class ClientBroken(AssertionError):
+    """A client has failed a call that it had to finish."""
+
+
+def outages_of(shape: Shape) -> list[str]:
+    """The phases of a world. There are none if a disk may be nearly full."""
+    possible = {ONE_CONTROLLER: shape.service, NO_CONTROLLERS: True, AGED: shape.sessions_max <= AGED_SESSIONS_MAX}
+    if shape.ends_nearly_full:
+        return []
+    return [what for what, can in possible.items() if can and sub_rng(shape.seed, "trait", what).random() < SHARE]
+
+
+class Outage:
+    """Plays the phases, in a cluster that works. No call has a deadline: one that hangs keeps its phase from ending."""
+
+    def __init__(self, nemesis: Nemesis, controller: Controller, rng: Random) -> None:
+        self._nemesis = nemesis
+        self._world = nemesis.world
+        self._cluster = nemesis.cluster
+        self._controller = controller
+        self._rng = rng
+
+    async def run(self, what: str) -> None:
+        """Raises `ClientBroken`, and the errors of calls."""
+        phases: dict[str, Callable[[], Awaitable[bool]]] = {
+            ONE_CONTROLLER: self._one_controller,
+            NO_CONTROLLERS: self._no_controllers,
+            AGED: self._aged,
+        }
+        if await phases[what]():
+            self._nemesis.happened(what)
+
+    async def _one_controller(self) -> bool:
+        """It is the leader, because any other one would name the leader."""
+        group = self._cluster.group(0)
+        spare = [peer for peer, name in group.names.items() if peer not in group.peers and not self._nemesis.bad(name)]
+        if not spare:
+            return False
+        group.start(spare[0])
+        commit = group.peers[await group.wait_leader(float("inf"))].node.core.state.commit
+        state = group.peers[spare[0]].node.core.state
+        await self._world._until(lambda: state.electable and state.commit >= commit, 0.05)
+        given = await group.wait_leader(float("inf"))
+        rpc = self._world.net.rpc(self._cluster._client_host())
+        kv = make_client(rpc, [group.names[given]], self._rng, deadline_s=None)
+        await kv.get(KEY, default=None)
+        await trio.sleep(0.1)  # no call waits for the addresses
+        group.crash(given)
+        await kv._router.refresh()
+        return True
+
+    async def _no_controllers(self) -> bool:
+        config = (await self._controller.init_controller()).current
+        shard = shard_of(KEY, len(config.shards))
+        group, controllers, kv = self._cluster.group(config.shards[shard]), self._cluster.store, self._cluster.client()
+        up = sorted(controllers.peers) if isinstance(controllers, SimGroup) else []
+        await kv.put(KEY, b"before")
+        async with trio.open_nursery() as nursery:
+            async with trio.open_nursery() as calls:
+                calls.start_soon(self._watch, kv)
+                await trio.sleep(self._rng.uniform(0, 1))
+                leader = await group.wait_leader(float("inf"))
+                controllers.crash()
+                group.crash(leader)
+                calls.start_soon(kv.get, KEY)
+                calls.start_soon(self._write_under_a_lock, kv)
+                await trio.sleep(self._rng.choice(AWAY_S))
+                group.start(leader)
+                nursery.start_soon(self._start_if_moving, group, shard, up)
+            nursery.cancel_scope.cancel()
+        controllers.start(*up)
+        return True
+
+    async def _watch(self, kv: Client) -> None:
+        async for change in kv.watch(KEY):
+            if change.value == b"after":
+                return
+
+    async def _write_under_a_lock(self, kv: Client) -> None:
+        async with kv.lock(LOCK, ttl=600) as lock:
+            await kv.put(KEY, b"after", lock=lock)
+
+    async def _start_if_moving(self, group: SimGroup, shard: int, controllers: list[int]) -> None:
+        """A change that was asked for long ago may have begun after all. Only the controllers can finish it."""
+
+        def is_moving() -> bool:
+            return any(
+                isinstance(peer.machine, VersionedMachine)
+                and peer.machine.record(peer.node.view, shard).state is not State.SERVING
+                for peer in (group.peers[number] for number in group.leaders())
+            )
+
+        while True:
+            await trio.sleep(5.0)
+            if is_moving():
+                self._cluster.store.start(*controllers)
+
+    async def _aged(self) -> bool:
+        router, net = self._cluster.client()._router, self._world.net
+        visitors = [Client(router, deadline_s=None) for _ in range(self._nemesis.shape.sessions_max + 1)]
+        while visitors:  # they may push each other out; no value is written twice
+            ended = await call_each(visitors, lambda kv: kv.put(KEY, self._rng.randbytes(8)))
+            visitors = [kv for kv, outcome in ended.items() if isinstance(outcome, Maybe)]
+        host = self._cluster._client_host()
+        for name in net.hosts:
+            net.links[name, host.name] = replace(net.conditions, delay_s=(2 * FIRST_LATE_S, 3 * FIRST_LATE_S))
+        try:
+            await self._cluster.client(host).put(KEY, b"first")
+        except Maybe as maybe:
+            raise ClientBroken(f"the first write of a client ended in Maybe, and nobody else wrote: {maybe}") from None
+        return True

@@ -1,0 +1,230 @@
+"""The last phases of a seed. They come when the faults are over, and the cluster works again.
+
+To add one, write a function that yields its steps, or none in worlds that do not have it, and give it a row in `PHASES`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from shardkv.tools.simulate import (
+    bad_moments,
+    comebacks,
+    downtime,
+    everyday,
+    half_working,
+    live_move,
+    lost_leader,
+    member_race,
+    members,
+    operations,
+    outage,
+    rebuilding,
+    two_operators,
+)
+from shardkv.tools.simulate.backups import Backups
+from shardkv.tools.simulate.clients import SwarmClient
+from shardkv.tools.simulate.drills import DRILLS, THREE_GROUPS, Scene
+from shardkv.tools.simulate.ledger import Ledger
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+
+DRILL_SHARE = 0.7
+SLOW_COMMIT_S, SLOW_PAGE_BYTES = 0.1, 300
+"""On slower disks, the pages of a drill have at least this size. A drill may copy a shard twice, and with one record in
+each page that takes more commits than a step has time for."""
+
+Steps = Iterator[tuple[str, Callable[[], Awaitable[None]]]]
+"""What is to be done in turn, each with what is true afterwards. Each step has a time limit of its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class Calm:
+    """What a run has when its faults are over."""
+
+    nemesis: Nemesis
+    clients: Sequence[SwarmClient]
+    ledger: Ledger
+    backups: Backups | None
+    use_every_key: Callable[[], Awaitable[None]]
+    restart_limit: Callable[[], None]
+    """For a step that first prepares a fault of its own: the time to recover counts from that fault."""
+
+
+Phase = Callable[[Calm], Steps]
+
+
+def _drill(calm: Calm) -> Steps:
+    nemesis, shape, cluster = calm.nemesis, calm.nemesis.shape, calm.nemesis.cluster
+    rng = nemesis.world.rng("drill")
+    drills = DRILLS if rng.random() < DRILL_SHARE else THREE_GROUPS if shape.groups >= 3 else {}
+    if shape.ends_nearly_full or not drills:
+        return
+    name = rng.choice(list(drills))
+    alive = sorted(cluster._groups.keys() - nemesis.gone)
+    scene = Scene(cluster, cluster._controller().controller, calm.ledger, alive, rng)
+
+    async def drill() -> None:
+        calm.ledger.least_page = SLOW_PAGE_BYTES if shape.disk.commit_s[1] > SLOW_COMMIT_S else 0
+        if await drills[name](scene):
+            nemesis.happened(name)
+        calm.ledger.least_page = 0
+
+    yield name, drill
+
+
+def _downtime(calm: Calm) -> Steps:
+    nemesis = calm.nemesis
+    if (what := downtime.drawn(nemesis.shape.seed)) and not nemesis.shape.ends_nearly_full:
+        phase = downtime.Downtime(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng("downtime"))
+        yield f"keys are read after {what}", partial(phase.run, what)
+
+
+def _outages(calm: Calm) -> Steps:
+    nemesis = calm.nemesis
+    for what in outage.outages_of(nemesis.shape):
+        phase = outage.Outage(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng(what))
+        yield f"calls end when {what}", partial(phase.run, what)
+
+
+def _restores(calm: Calm) -> Steps:
+    if (backups := calm.backups) is not None:
+        yield "there is a backup", backups.choose
+        backups.check()
+        for name in ("restored once", "restored twice"):
+            yield f"a backup is {name}", partial(backups.restore, name.replace(" ", "-"))
+
+
+def _rebuild(calm: Calm) -> Steps:
+    """Not in a world with `operations`, which rebuilds controllers and changes members itself."""
+    if rebuilding.has_rebuild(calm.nemesis.shape) and not operations.has_operations(calm.nemesis.shape):
+        phase = rebuilding.Rebuilding(calm.nemesis, calm.clients, calm.nemesis.world.rng("rebuild"))
+        yield "the controllers are rebuilt", partial(phase.rebuild, calm.restart_limit)
+        yield "the old controllers have tried their luck", phase.bring_the_old_back
+        yield "the new controllers have moved a shard", phase.go_on
+        yield "every key can be read and written after the rebuild", calm.use_every_key
+
+
+def _members(calm: Calm) -> Steps:
+    nemesis = calm.nemesis
+    drawn = members.has_members(nemesis.shape) and not operations.has_operations(nemesis.shape)
+    if drawn and (groups := members.changeable(nemesis)):
+        rng = nemesis.world.rng("members")
+        yield from members.MemberChanges(nemesis, rng.choice(groups), calm.clients, rng).steps()
+        yield "every key can be read and written at the new members", calm.use_every_key
+
+
+def _lost_leader(calm: Calm) -> Steps:
+    world, shape = calm.nemesis.world, calm.nemesis.shape
+    if lost_leader.has_lost_leader(shape.seed):
+        yield from lost_leader.LostLeader(world, shape.raft, world.rng("lost leader"), shape.mixed_timeouts).steps()
+        calm.nemesis.happened(lost_leader.PHASE)
+
+
+async def _alone(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
+    """All earlier peers are paused for good: their heartbeats would cost more than the drill. So a later phase needs a
+    cluster of its own."""
+    await trio.sleep(0.001)  # a peer that was started in this moment has no tasks yet that a pause could hold
+    for name, host in world.net.hosts.items():
+        if name.startswith("server") and host.alive and not host.paused:
+            host.pause()
+    await drill()
+
+
+def _half_working(calm: Calm) -> Steps:
+    world = calm.nemesis.world
+    for what in half_working.half_working_of(calm.nemesis.shape):
+        yield (
+            f"a group goes on when {what}",
+            partial(_alone, world, partial(half_working.play_half_working, world, what)),
+        )
+        calm.nemesis.happened(what)
+
+
+def _bad_moment(calm: Calm) -> Steps:
+    world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
+    if what := bad_moments.moment_of(calm.nemesis.shape):
+        drill = partial(bad_moments.play_moment, world, what, hosts, strict=calm.ledger.strict)
+        yield f"a cluster goes on when {what}", partial(_alone, world, drill)
+        calm.nemesis.happened(what)
+
+
+def _everyday(calm: Calm) -> Steps:
+    world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
+    for what in everyday.loads_of(calm.nemesis.shape):
+        yield f"a group keeps up when {what}", partial(_alone, world, partial(everyday.play_load, world, what, hosts))
+        calm.nemesis.happened(what)
+
+
+def _live_move(calm: Calm) -> Steps:
+    world, rng = calm.nemesis.world, calm.nemesis.world.rng("live move")
+    if rng.random() < live_move.SHARE:
+        phase = live_move.LiveMove(world, rng, calm.ledger.other_moves.append, strict=calm.ledger.strict)
+        yield "a shard has moved while it was written", partial(_alone, world, phase.run)
+
+
+def _two_operators(calm: Calm) -> Steps:
+    nemesis = calm.nemesis
+    if what := two_operators.drill_of(nemesis.shape.seed):
+        drill = partial(two_operators.play_operators, nemesis.cluster, what)
+        yield f"each success has its effect when {what}", partial(_alone, nemesis.world, drill)
+        nemesis.happened(what)
+
+
+def _member_race(calm: Calm) -> Steps:
+    world = calm.nemesis.world
+    if calm.nemesis.shape.tcp:
+        for number, (what, step) in enumerate(member_race.MemberRace(world, world.rng("member race")).steps()):
+            yield what, step if number else partial(_alone, world, step)
+        calm.nemesis.happened(member_race.PHASE)
+
+
+def _comebacks(calm: Calm) -> Steps:
+    world = calm.nemesis.world
+    for what in comebacks.comebacks_of(calm.nemesis.shape):
+        yield f"a majority serves when {what}", partial(_alone, world, partial(comebacks.play_comeback, world, what))
+        calm.nemesis.happened(what)
+
+
+PHASES: tuple[Phase, ...] = (
+    _drill,
+    _downtime,
+    _outages,
+    _restores,
+    _rebuild,
+    _members,
+    _lost_leader,
+    _half_working,
+    _bad_moment,
+    _everyday,
+    _live_move,
+    _two_operators,
+    _member_race,
+    _comebacks,
+)
+"""In this order."""
+
+COSTLY = frozenset((_drill, _downtime, _outages, _rebuild, _members))
+"""These cost most in the busiest worlds. One does not begin when the world has had twice its `Shape.events`."""
+
+
+def phases_until(last: str) -> tuple[Phase, ...]:
+    """Return `PHASES` up to and including the one named `last`. A phase has the name of its function, without the leading
+    underscore. "liveness" is the recovery from the faults, which comes before all of them."""
+    names = ["liveness", *(phase.__name__.removeprefix("_") for phase in PHASES)]
+    if last not in names:
+        raise ValueError(f"a run cannot end after {last!r}; choose one of {', '.join(names)}")
+    return PHASES[: names.index(last)]
+
+
+def _operations(calm: Calm) -> Steps:
+    if operations.has_operations(calm.nemesis.shape):
+        yield from operations.Operations(calm.nemesis, calm.nemesis.world.rng("operations")).steps()
+
+
+AFTERWARDS: tuple[Phase, ...] = (_operations,)
+"""These end the cluster, so they come when it has been judged."""

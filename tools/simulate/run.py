@@ -1,0 +1,618 @@
+"""Play one seed, and give the verdict.
+
+In the first phase everything may fail, and nothing that was acknowledged may be lost. In the second phase the faults
+are over. In each group a random majority is repaired, and the rest stays down forever. Then everything must work
+again within a certain time.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import pairwise
+from random import Random
+from time import process_time
+
+import trio
+
+from shardkv.config import ShardConfig
+from shardkv.ctrler.config_store import Cancel
+from shardkv.ctrler.controller import Controller
+from shardkv.errors import KvError, leaves
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.store.engine import StoreError
+from shardkv.tools.simulate.backups import Backups, has_backups
+from shardkv.tools.simulate.catching_up import time_to_catch_up
+from shardkv.tools.simulate.changes import Changer
+from shardkv.tools.simulate.clients import Liar, SwarmClient, crowd, key_name, value_of
+from shardkv.tools.simulate.faults import draw_faults
+from shardkv.tools.simulate.ledger import Ledger, WatchedMachine, wrong_contents
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.phases import AFTERWARDS, COSTLY, PHASES, Calm, Phase, phases_until
+from shardkv.tools.simulate.recipes import Recipes
+from shardkv.tools.simulate.returning import Returning, chosen
+from shardkv.tools.simulate.shape import Shape, draw, features
+from shardkv.tools.simulate.upgrade import Upgrade
+from shardkv.tools.testkit.history.history import History, Op
+from shardkv.tools.testkit.history.linearizability import HistoryBroken, Verdict
+from shardkv.tools.testkit.history.linearizability import judge as judge_history
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, SimHost
+from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate, sub_rng
+
+SAFETY_S = 15.0
+SAFETY_MAX_S = 300.0
+OPERATIONS = 200
+CONVERGE_S = 40.0
+"""How long it may take until everything works again ..."""
+COMMITS = 200
+"""... plus the time of so many commits. Shards move in small pages, and on slow disks each page takes 0.4 s."""
+VIRTUAL_MAX_S = 600.0
+"""All phases together may take this long. No limit counts the time in `shardkv.tools.simulate.catching_up`."""
+CPU_MAX_S = 300.0
+"""If a seed needs more CPU time than this, its virtual time has stopped, and it would never end."""
+
+PASSED, VIOLATION, NO_CONVERGENCE, CRASH = "passed", "violation", "no convergence", "crash"
+
+
+class NoConvergence(Exception):
+    """The cluster did not recover in time after the faults. The text says what was missing."""
+
+
+@dataclass
+class Outcome:
+    """The result of a seed. `check` is the name of the check that failed. `virtual_s` and `cpu_s` say how long the
+    run took."""
+
+    seed: int
+    verdict: str = PASSED
+    check: str = ""
+    text: str = ""
+    shape: str = ""
+    virtual_s: float = 0.0
+    cpu_s: float = 0.0
+    operations: int = 0
+    steps: int = 0
+    trace: str = ""
+    marks: dict[str, int] = field(default_factory=dict)
+
+
+def play(
+    seed: int, *, invariants: bool = True, story: Callable[[Run], None] | None = None, until: str | None = None
+) -> Outcome:
+    """Play a seed. With `invariants=False` only the history of the clients is checked. `story` is called with the run
+    before it begins. With `until`, the run ends after that phase (see `phases_until`). Up to there it is the same as the
+    whole run, and its logs and history are still checked."""
+    phases = (PHASES, AFTERWARDS) if until is None else (phases_until(until), ())
+    outcome = Outcome(seed)
+    began = process_time()
+    try:
+        simulate(
+            lambda world: Run(world, outcome, invariants, story).run(*phases),
+            seed=seed,
+            limit_s=10 * VIRTUAL_MAX_S,  # the run's own limit comes first, and says what was missing
+            tcp=draw(seed).tcp,
+        )
+    except BaseException as group:  # tidy: any exception is the result of the seed
+        if isinstance(group, KeyboardInterrupt):
+            raise
+        judge(outcome, group)
+    outcome.cpu_s = process_time() - began
+    return outcome
+
+
+@contextmanager
+def _at_most(cpu_s: float) -> Iterator[None]:
+    """Cancel the block after so much CPU time, and raise `NoConvergence`. There is no limit if this is not the main
+    thread, which alone gets signals."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    scope = trio.CancelScope()
+    soon = trio.lowlevel.current_trio_token().run_sync_soon
+    late = NoConvergence(f"no end after {cpu_s:g} s of CPU time")
+
+    def over(number: int, frame: object) -> None:
+        if scope.cancel_called:
+            raise late  # it did not even reach a checkpoint
+        soon(scope.cancel)
+
+    before = signal.signal(signal.SIGPROF, over)
+    signal.setitimer(signal.ITIMER_PROF, cpu_s, CPU_MAX_S)
+    try:
+        with scope:
+            yield
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, before)
+    if scope.cancelled_caught:
+        raise late
+
+
+def judge(outcome: Outcome, error: BaseException) -> None:
+    """Turn the exception of a run into its result."""
+    errors = leaves(error)
+    worst = next((e for e in errors if isinstance(e, AssertionError)), errors[0])
+    outcome.text = f"{type(worst).__name__}: {worst}"
+    outcome.check = type(worst).__name__
+    if isinstance(worst, AssertionError):
+        outcome.verdict = VIOLATION
+    elif isinstance(worst, NoConvergence | trio.TooSlowError):
+        outcome.verdict = NO_CONVERGENCE
+    else:
+        outcome.verdict = CRASH
+        where = worst.__traceback__
+        while where is not None and where.tb_next is not None:
+            where = where.tb_next
+        if where is not None:
+            outcome.text += f" at {where.tb_frame.f_code.co_qualname}, line {where.tb_lineno}"
+
+
+class Run:
+    """One run, with all its parts."""
+
+    def __init__(
+        self, world: SimWorld, outcome: Outcome, invariants: bool, story: Callable[[Run], None] | None = None
+    ) -> None:
+        self.world = world
+        self.outcome = outcome
+        self.invariants = invariants
+        self.shape: Shape = draw(world.seed)
+        faults = draw_faults(world.seed)
+        outcome.shape = f"{self.shape}; faults: {', '.join(fault.name for fault in faults) or 'none'}"
+        self.history = History()
+        self.ledger = Ledger(exactly_once=self.shape.sessions, strict=invariants)
+        self.watch = world._watch = Watch(invariants=invariants)
+        self.cluster = self._cluster()
+        self.clients: list[SwarmClient] = []
+        self.changers = [Changer(self.cluster, self.shape, world.rng("changer", n)) for n in range(self.shape.changers)]
+        self.nemesis = Nemesis(world, self.cluster, self.shape, self.changers, faults)
+        calm = not (self.shape.drift or self.shape.wall_clocks_apart)
+        clocks_agree = calm and all(fault.name != "set a wall clock" for fault in faults)
+        self.recipes = Recipes(
+            self.cluster,
+            world.rng("recipes"),
+            self.shape.deadline_s,
+            clocks_agree,
+            self.shape.floods,
+            self.shape.side_pause,
+        )
+        self.upgrade = Upgrade(self.cluster, self.nemesis)
+        self.backups: Backups | None = None
+        self.verdict = Verdict()
+        self._awaited = "the cluster is set up"
+        self._whole_limit, self._step_limit = trio.CancelScope(), trio.CancelScope()
+        self._step_s = 0.0
+        if story is not None:
+            story(self)
+
+    def _cluster(self) -> SimCluster:
+        shape, ledger = self.shape, self.ledger
+        cluster = SimCluster(
+            self.world,
+            controllers=shape.controllers,
+            store=shape.store,
+            replicas=shape.replicas,
+            shards=shape.shards,
+            service=shape.service,
+            config=shape.raft,
+            limits=shape.limits,
+            lease_reads=shape.lease_reads,
+            sessions_max=shape.sessions_max,
+            store_sessions=shape.store_sessions,
+            page_bytes=shape.page_bytes,
+            forming=shape.forming,
+            machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
+            level=shape.old_level if shape.upgrade else LEVEL,
+        )
+        for gid in range(1, shape.groups + 1):
+            cluster.group(gid)
+        for group in cluster._raft_groups():
+            group._mixes_timeouts = shape.mixed_timeouts
+        if shape.wrong_addresses:
+            cluster._listed = wrong_addresses(cluster, sub_rng(shape.seed, "wrong addresses"))
+        for name in [name for group in (*cluster._groups.values(), cluster.store) for name in group.names.values()]:
+            if shape.drift:
+                self.world._clocks[name] = drifting(sub_rng(shape.seed, "clock", name), shape.drift, self.world.now)
+            if shape.wall_clocks_apart:
+                self.world.wall_offsets_s[name] = wall_offset_s(sub_rng(shape.seed, "wall clock", name))
+        return cluster
+
+    # --- the phases -----------------------------------------------------------------------------------------------
+
+    async def run(self, phases: Sequence[Phase] = PHASES, afterwards: Sequence[Phase] = AFTERWARDS) -> None:
+        """Play the run, with these last phases. Raises an exception if something is wrong."""
+        self.world._disk_conditions = self.shape.disk
+        self.world._turns_at_once = self.shape.turns_at_once
+        missing = None
+        try:
+            with _at_most(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S) as self._whole_limit:
+                await self._begin()
+                await self._safety()
+                await self._liveness()
+                await self._last_phases(phases)
+                self._check_end()
+                self._whole_limit.deadline += VIRTUAL_MAX_S
+                await self._last_phases(afterwards)
+        except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
+            missing = self._missing(f"at {self.world.now():.0f} virtual s")
+        finally:
+            self._account()
+        if missing is not None:
+            raise missing
+
+    async def _begin(self) -> None:
+        cluster = self.cluster
+        for group in cluster._groups.values():
+            group.start()
+        await cluster._set_up(cluster._controller().controller)
+        if self.shape.rows:
+            row = b".".rjust(max(20, self.shape.value_bytes), b".")
+            found = await cluster.client(own_controller=True).put_many({f"row{n}": row for n in range(self.shape.rows)})
+            assert all(isinstance(version, int) for version in found.values()), found
+        self.world.net.conditions = self.shape.net
+        for number in range(self.shape.clients):
+            client = cluster.client(sessions=self.shape.sessions, resend=self.shape.resend)
+            rng = self.world.rng("client", number)
+            self.clients.append(SwarmClient(f"c{number}", client, self.shape, self.history, rng, self._told))
+
+    def _told(self, client: str, text: str) -> None:
+        self.world._trace.add("client", self.world.now(), client, text)
+
+    async def _safety(self) -> None:
+        """The first phase: faults, changes and clients at the same time, for a certain time and number of operations, or
+        until the world has had its `Shape.events`."""
+        began, trace = self.world.now(), self.world._trace
+        most = trace.count + self.shape.events
+        self._awaited = "the first phase is over"
+        async with trio.open_nursery() as nursery:
+            tasks = [client.run for client in self.clients] + [changer.run for changer in self.changers]
+            for task in (*tasks, self.nemesis.run, self._look):
+                nursery.start_soon(task)
+            if self.shape.liar > Role.NOBODY:
+                nursery.start_soon(self._liar("liar", self.shape.liar).run)
+                nursery.start_soon(self._liar("stranger", Role.NOBODY).run)
+            if self.shape.recipes:
+                nursery.start_soon(self.recipes.run)
+            if self.shape.upgrade:
+                nursery.start_soon(self.upgrade.during_faults, self.world.rng("upgrade"), SAFETY_S)
+            if has_backups(self.shape.seed):
+                self.backups = Backups(self.nemesis, self.history, self.ledger)
+                nursery.start_soon(self.backups.during_faults)
+            if self.shape.crowd:
+                nursery.start_soon(crowd, self.clients[0].client, self.shape, self.world.rng("crowd"))
+            while self.world.now() - began < SAFETY_MAX_S and trace.count < most:
+                await trio.sleep(0.5)
+                enough = sum(client.ops for client in self.clients) >= OPERATIONS
+                if enough and self.world.now() - began >= SAFETY_S:
+                    break
+            nursery.cancel_scope.cancel()
+
+    def _liar(self, name: str, role: Role) -> Liar:
+        host = self.cluster._client_host()
+        host.role = role
+        groups = {
+            group._gid: tuple(group.names.values()) for group in (*self.cluster._groups.values(), self.cluster.store)
+        }
+        return Liar(self.world.net.rpc(host), groups, self.world.rng(name), role, self.shape.side_pause)
+
+    async def _look(self) -> None:
+        """Compare the states of peers that have applied the same entries, again and again."""
+        hashed: dict[SimHost, LogId] = {}
+        while True:
+            await trio.sleep(0.21)
+            for group in self.nemesis.groups():
+                for peer in group.peers.values():
+                    rsm = peer.node.rsm
+                    if hashed.get(peer.host) != rsm.applied and not self.nemesis.bad(peer.host.name):
+                        hashed[peer.host] = rsm.applied
+                        self.ledger.hashed(group._gid, rsm.applied, rsm.state_hash())
+
+    async def _liveness(self) -> None:
+        """The second phase: repair a random majority of each group, and let the rest be down."""
+        rng = self.world.rng("liveness")
+        self.nemesis.resting = True
+        self.world.net.heal()
+        self.world.net.links.clear()
+        self.world.net.conditions = RELIABLE
+        for group in self.nemesis.groups():
+            self._keep_a_quorum(group, rng)
+            group._died.clear()
+        if not isinstance(self.cluster.store, SimGroup):
+            self.cluster.store.start()
+        await self._in_time("every group has a leader", self._leaders)
+        controller = self.cluster._controller().controller
+        await self._in_time("the running change is finished", lambda: self._finished(controller))
+        if self.shape.upgrade:
+            await self._in_time("the upgrade is finished", self._upgraded)
+        await self._in_time("a group is there", lambda: self._a_group(controller))
+        await self._in_time("every key can be read and written", lambda: self._served(controller))
+        if self.shape.recipes and not self.nemesis.gone:
+            await self._in_time("a watch shows what is stored", self.recipes.check)
+        await self._in_time("what moved away is deleted", lambda: self._deleted(controller))
+        if self.shape.returning:
+            await self._in_time("a peer that was away has caught up", lambda: self._returned(rng))
+        self._awaited = "the history of the configurations can be read"
+        await self._check_configurations(controller)
+        for group in self.nemesis.groups():
+            for number, peer in sorted(group.peers.items()):
+                if isinstance(peer.machine, VersionedMachine):
+                    wrong = list(wrong_contents(peer.machine, peer.node.view))
+                    self._require(not wrong, f"peer {number} of group {group._gid}: {wrong}")
+
+    async def _last_phases(self, phases: Sequence[Phase]) -> None:
+        calm = Calm(self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key, self._restart_limit)
+        for phase in phases:
+            if phase in COSTLY and self.world._trace.count > 2 * self.shape.events:
+                continue
+            for what, step in phase(calm):
+                await self._in_time(what, step)
+
+    def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
+        good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]
+        kept = set(rng.sample(good, group._membership.quorum))
+        if self.shape.full_leaders:  # the others must be a majority without the leader
+            kept.update([peer for peer in good if peer not in kept][:1])
+        for peer in sorted(group.names):
+            if peer not in kept:
+                group.crash(peer)
+                continue
+            before = group.peers.get(peer)
+            if before is not None and (before.log.stuck() or before.state.stuck()):
+                group.crash(peer)  # its disk hangs, so it would end in the middle of this phase
+            if peer not in group.peers:
+                group.start(peer)
+            alive = group.peers[peer]
+            alive.log.conditions = alive.state.conditions = self.shape.disk
+            alive.host.resume()  # only now: the peer may begin a commit in this call, which must not hang or fail
+            alive._fill_disk(None)
+
+    async def _in_time(self, what: str, wait: Callable[[], Awaitable[None]]) -> None:
+        self._awaited, self._step_limit = what, trio.CancelScope()
+        self._restart_limit()
+        with self._step_limit as scope, time_to_catch_up(self.nemesis, [scope, self._whole_limit]):
+            await wait()
+        if scope.cancelled_caught:
+            raise self._missing(f"{self._step_s:.0f} s after the last fault")
+
+    def _restart_limit(self) -> None:
+        self._step_s = CONVERGE_S + (COMMITS + 2 * self._uncommitted()) * self.shape.disk.commit_s[1]
+        self._step_limit.deadline = trio.current_time() + self._step_s
+
+    def _missing(self, when: str) -> NoConvergence:
+        """Says what the run waits for, which groups have no leader, and which peers have ended by themselves."""
+        parts = [f"{when} it is not so that {self._awaited}"]
+        for group in self.nemesis.groups():
+            if group._followed() is None:
+                states = {group.names[number]: peer.node.core.state for number, peer in sorted(group.peers.items())}
+                up = [
+                    f"{name} is {state.role_name.name.lower()} in term {state.term}" for name, state in states.items()
+                ]
+                parts.append(f"group {group._gid} has no leader, and {len(up)} of {len(group.names)} peers run: {up}")
+        died = [f"{g.names[p]}: {e}" for g in self.nemesis.groups() for p, e in g._died]
+        return NoConvergence("; ".join([*parts, f"died: {died[:3]}"]))
+
+    def _uncommitted(self) -> int:
+        """The most entries that wait in a group. Some worlds save one at a time, while their clients go on writing."""
+        cores = [peer.node.core.state for group in self.nemesis.groups() for peer in group.peers.values()]
+        return max(core.log.last.index - core.commit for core in cores)
+
+    async def _leaders(self) -> None:
+        """Each group has one. In some worlds it is short of space then, and another peer must take over, or writes would be
+        refused for good; but only if those that run are a majority without it. Otherwise that would be right."""
+        for group in self.nemesis.groups():
+            node = group.peers[await group.wait_leader(CONVERGE_S + 1)].node
+            if self.shape.full_leaders and len(group.peers) > group._membership.quorum:
+                node.no_space = True
+
+    async def _finished(self, controller: Controller) -> None:
+        """The controller peers finish it themselves; without them a controller that comes new does."""
+        client = self.cluster.controller_client()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._operator)
+            running = True
+            while running:
+                with suppress(KvError):
+                    if self.shape.service:
+                        routing = await client.routing(deadline_s=5.0)
+                    else:
+                        await controller.init_controller()
+                        routing = await controller.query()
+                    running = routing.next is not None
+                await trio.sleep(0.1)
+            nursery.cancel_scope.cancel()
+
+    async def _upgraded(self) -> None:
+        """An upgrade waits for the running change. One that was asked for during the faults may be posted only now, and may
+        wait for a group that is down for good."""
+
+        async def operator() -> None:
+            while True:
+                await self._operator()
+
+        if not self.nemesis.gone:
+            await self.upgrade.finish()
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(operator)
+            await self.upgrade.finish()
+            nursery.cancel_scope.cancel()
+
+    async def _operator(self) -> None:
+        """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the controllers'
+        leader may still be short of space."""
+        controller = self.cluster._controller().controller
+        steps = [Cancel.YES, Cancel.ACCEPT_LOSS]
+        while steps:
+            await trio.sleep(3.0)
+            change = (await controller.read_state()).running
+            with suppress(KvError):
+                if change is not None and self.nemesis.gone & change.config.groups.keys():
+                    await controller.cancel(steps[0], num=change.config.num)
+                del steps[0]
+
+    async def _deleted(self, controller: Controller) -> None:
+        """What moved away is deleted at every group that lives, whatever became of others."""
+        for group in self.cluster._groups.values():
+            while group._gid not in self.nemesis.gone:
+                leader = group.peers[await group.wait_leader(CONVERGE_S + 1)]
+                if not self.nemesis.states(leader) & {State.STAGING, State.FROZEN}:
+                    break
+                with suppress(KvError):  # a leader without space hands over first
+                    await controller.cleaner.clean()
+                await trio.sleep(0.1)
+
+    async def _a_group(self, controller: Controller) -> None:
+        """If two controllers remove one group each, there may be no group left. Then add one."""
+        gid = min(self.cluster._groups.keys() - self.nemesis.gone)
+        while True:
+            with suppress(KvError):
+                if (await controller.current())[0].groups:
+                    return
+                await controller.join({gid: self.cluster._servers(gid)})
+                self.changers[0].count("join of the first, again")
+
+    async def _returned(self, rng: Random) -> None:
+        found = chosen(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
+        if found is not None:
+            await Returning(self.world, *found, small_disk=self.shape.small_disk).run()
+            self.nemesis.happened("a peer returned under load")
+
+    async def _served(self, controller: Controller) -> None:
+        """Until each client has read and written each key. After a cancelled change the source of a shard may not know yet
+        that it keeps it. Controller peers tell it when they clean up; in the other worlds this controller does it."""
+        async with trio.open_nursery() as nursery:
+            if not self.shape.service:
+                nursery.start_soon(self._clean_up, controller)
+            await self._use_every_key()
+            nursery.cancel_scope.cancel()
+
+    async def _clean_up(self, controller: Controller) -> None:
+        while True:
+            with suppress(KvError):
+                await controller.cleaner.clean()
+            await trio.sleep(1.0)
+
+    async def _use_every_key(self) -> None:
+        for client in self.clients:
+            for number in range(self.shape.keys):
+                while not await client.get(key_name(number)):
+                    pass
+                client.ops += 1
+                while not await client.put(key_name(number), value_of(self.shape, client.name, client.ops), None):
+                    client.ops += 1
+
+    # --- the verdict ----------------------------------------------------------------------------------------------
+
+    async def _check_configurations(self, controller: Controller) -> None:
+        """The history has no gap, each configuration follows from the one before, and callers were told the truth about
+        their changes."""
+        current, _ = await controller.current()
+        pasts = await controller.history(1, current.num)
+        history = [past.config for past in pasts]
+        require = self._require
+        require([c.num for c in history] == list(range(1, current.num + 1)), f"numbers {[c.num for c in history]}")
+        require(not history or history[-1] == current, f"the last of the history is not the one in force: {current}")
+        for before, after in pairwise(history):
+            require(follows(before, after), f"{after} does not follow from {before}")
+        for request, num in (answer for changer in self.changers for answer in changer.answers):
+            made = [past.config.num for past in pasts if past.request == request]
+            require(
+                made == ([num] if num else []), f"request {request.hex()} made {made}, but its caller was told {num}"
+            )
+
+    def _require(self, holds: bool, text: str) -> None:
+        if self.invariants and not holds:
+            raise ConfigurationsBroken(text)
+
+    def _check_end(self) -> None:
+        for group in self.nemesis.groups():
+            self.watch.check_logs(group._gid, [p.node.core for p in group.peers.values()])
+            for peer, error in group._died:
+                if not isinstance(error, StoreError):
+                    raise error
+                assert self.nemesis.bad(group.names[peer]), f"{group.names[peer]} died in peace: {error}"
+        self.verdict = judge_history(self.settled())
+        if self.verdict.verdict != "ok":
+            raise HistoryBroken(self.verdict)
+
+    def settled(self) -> list[Op]:
+        """The history. Where the outcome of a write is unknown, the state machines tell it. Deletes leave no trace."""
+        for number, op in enumerate(self.history.ops):
+            if op.op == "put" and op.result == "maybe" and op.value is not None:
+                version = self.ledger.versions.get((op.key, op.value))
+                self.history.settle(number, version is not None, version)
+        return self.history.ops
+
+    def _account(self) -> None:
+        outcome = self.outcome
+        outcome.virtual_s = self.world.now()
+        outcome.operations = len(self.history.ops)
+        outcome.steps = self.watch.steps
+        outcome.trace = self.world._trace.hexdigest()
+        marks = {f"fault: {name}": count for name, count in self.nemesis.marks.items()}
+        marks |= {f"core: {name}": count for name, count in self.watch.marks.items()}
+        marks |= {f"world: {name}": 1 for name in features(self.shape)}
+        for name, count in self.ledger.move_marks().items():
+            marks[name] = marks.get(name, 0) + count
+        if self.recipes.resets:
+            marks["client: watch reset"] = self.recipes.resets
+        for changer in self.changers:
+            for name, count in changer.done.items():
+                marks[f"change: {name}"] = marks.get(f"change: {name}", 0) + count
+        for op in self.history.ops:
+            marks[f"client: {op.op} {op.result}"] = marks.get(f"client: {op.op} {op.result}", 0) + 1
+        outcome.marks = dict(sorted(marks.items()))
+
+
+class ConfigurationsBroken(AssertionError):
+    """A configuration does not follow from the one before."""
+
+
+def follows(before: ShardConfig, after: ShardConfig) -> bool:
+    """Whether one join, leave or move leads from one configuration to the next. A cancelled change may have done a
+    part of it."""
+    joined = {gid: names for gid, names in after.groups.items() if gid not in before.groups}
+    left = [gid for gid in before.groups if gid not in after.groups]
+    stay = [shard for shard, gid in enumerate(after.shards) if gid == before.shards[shard]]
+    if not joined and not left:
+        moved = len(after.shards) - len(stay)
+        if moved <= 1:
+            return after.groups == before.groups and after.num == before.num + 1
+        left = sorted({gid for gid, now in zip(before.shards, after.shards, strict=True) if gid != now})
+    if (joined and left) or len(left) > 1:
+        return False
+    made = before.join(joined) if joined else before.leave(left)
+    return after in (made, made.keeping(before, stay))
+
+
+def wrong_addresses(cluster: SimCluster, rng: Random) -> dict[int, tuple[str, ...]]:
+    """Lists of addresses in which one belongs to a peer of another group. The others are enough, because each peer
+    knows its leader."""
+    listed = {}
+    for gid, group in cluster._groups.items():
+        strangers = [name for other in cluster._groups.values() if other is not group for name in other._addresses]
+        if strangers and len(group._addresses) > 1:
+            addresses = list(group._addresses)
+            addresses[rng.randrange(len(addresses))] = rng.choice(strangers)
+            listed[gid] = tuple(addresses)
+    return listed
+
+
+def wall_offset_s(rng: Random) -> float:
+    """By how much a wall clock is wrong: not at all, a little, a year, or it was never set (1970)."""
+    return rng.choice((0.0, rng.uniform(-5, 5), rng.uniform(-3e7, 3e7), -2e9))
+
+
+def drifting(rng: Random, most: float, now: Callable[[], float]) -> Callable[[], float]:
+    """A clock with an offset, which runs too fast or too slow by up to `most`."""
+    speed, offset = 1 + rng.uniform(-most, most), rng.uniform(0, 1000)
+    return lambda: offset + speed * now()

@@ -1,0 +1,345 @@
+"""What a simulated world is like: its cluster, its load, its network and disks, and the settings of Raft.
+
+To add a property, add a field to `Shape`, a line to `draw`, and one to `features`, so that campaigns count the worlds
+that have it. Each property has its own random numbers, `of("its name")`, so a new one does not change the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from random import Random
+
+from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.features import STORED_LEVELS
+from shardkv.raftlog.limits import NodeLimits
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.store.writer import FAST_S
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import sub_rng
+
+SLOWEST_S = 0.45
+"""The longest usual time of a commit. With slower disks the last phase would not end in time."""
+
+EVENTS, TCP_EVENTS = 10_000, 7_000
+"""The first phase of a usual world ends after so many events of its trace. Over TCP each costs about twice as much."""
+LONG_SHARE, LONG_TIMES = 0.1, 4
+"""So many worlds may have so many times as much: some bugs need a long story."""
+
+Streams = Callable[[str], Random]
+"""The random numbers of a property, by its name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """The properties of a world. Times are in seconds."""
+
+    seed: int
+    store: str
+    """Group 0: "kvsrv", a single server without a log, or "kvraft"."""
+    controllers: int
+    """The number of peers of group 0."""
+    service: bool
+    """Whether the peers of group 0 are the controllers. Otherwise controllers run on hosts of clients, as in the
+    labs."""
+    store_sessions: bool
+    """Without sessions, a controller on the host of a client does not know whether a put had an effect if its reply
+    is lost."""
+    groups: int
+    """The number of shard groups. At first group 1 has all shards."""
+    replicas: int
+    """The number of peers of a shard group."""
+    shards: int
+    page_bytes: int
+    """The size of a page when a shard moves."""
+    clients: int
+    keys: int
+    """How many keys the clients use."""
+    sessions: bool
+    sessions_max: int
+    """How many sessions a shard remembers."""
+    resend: bool
+    """Whether clients without sessions repeat conditional writes. That is safe if nobody deletes keys."""
+    deletes: bool
+    scans: bool
+    many: bool
+    """Whether clients also use `get_many` and `put_many`."""
+    recipes: bool
+    """Whether there are clients that use counters, transactions, expiry, watches and locks."""
+    value_bytes: int
+    """The shortest length of a value."""
+    rows: int
+    """How many more rows there are, which nobody uses."""
+    crowd: int
+    """How many clients come once, within two seconds. Usually a shard cannot remember them all."""
+    lease_reads: bool
+    mixed_timeouts: bool
+    """Whether peers start with longer time-outs than `raft` now and then. Those read by no lease."""
+    changers: int
+    """How many ask for changes of the configuration at the same time."""
+    change_every_s: float
+    think_s: float
+    """The mean pause between two operations of a client."""
+    deadline_s: float
+    drift: float
+    """By how much monotonic clocks run too fast or too slow, at most, as a share."""
+    wall_clocks_apart: bool
+    fault_every_s: float
+    """The usual time between two faults. `nemesis.py` uses it."""
+    fault_s: float
+    """The mean length of a fault."""
+    events: float
+    """The faults end after so many events at the latest. Otherwise the busiest worlds would take the time of ten others."""
+    turns_at_once: bool
+    """Whether a peer processes each message as soon as it arrives, like real peers."""
+    returning: bool
+    """Whether a peer comes back after the last fault, while clients write."""
+    small_disk: bool
+    """Whether its disk has no room for two copies of the state."""
+    full_leaders: bool
+    """Whether the leaders are short of space after the last fault, while other peers have room."""
+    forming: bool
+    """Whether each peer created its own disk."""
+    liar: Role
+    """What a client may do that sends anything to anybody. A second one has no token. NOBODY: there is neither."""
+    wrong_addresses: bool
+    """Whether the list of each group contains an address of another group."""
+    upgrade: bool
+    """Whether the cluster begins at `old_level`, and is upgraded during the faults."""
+    old_level: int
+    tcp: bool
+    """Whether the peers are the real ones, on simulated sockets. Then group 0 are controllers, as in production."""
+    net: NetConditions
+    disk: DiskConditions
+    raft: RaftConfig
+    limits: NodeLimits
+
+    @property
+    def floods(self) -> bool:
+        """Whether a client makes thousands of changes that nobody watches. Small pages would make its keys slow to move."""
+        return self.recipes and self.page_bytes >= 1 << 20 and not self.tcp
+
+    @property
+    def side_pause(self) -> float:
+        """Liars and the clients of `recipes` pause so many times as long as usual. Over TCP they would leave few of the
+        `events` to the faults."""
+        return 3.0 if self.tcp else 1.0
+
+    @property
+    def ends_nearly_full(self) -> bool:
+        """Whether a disk may be nearly full after the faults. Then the last phases that need room are left out."""
+        return self.returning or self.full_leaders
+
+    def __str__(self) -> str:
+        store = (
+            self.store if self.store == "kvsrv" else f"kvraft {self.controllers}{' service' if self.service else ''}"
+        )
+        return (
+            f"store {store}, {self.groups} groups of {self.replicas}, {self.shards} shards, {self.clients} clients"
+            f"{' with sessions' if self.sessions else ''}{', leases' if self.lease_reads else ''}, "
+            f"{self.changers} changers"
+        )
+
+
+def features(shape: Shape) -> list[str]:
+    """The properties of a world, except its faults, for the counts of a campaign."""
+    net = shape.net
+    found = {
+        "loss": net.request_loss > 0 or net.reply_loss > 0,
+        "loss without a word": net.silent and (net.request_loss > 0 or net.reply_loss > 0),
+        "duplication": net.duplicate > 0,
+        "reordering": net.reorder > 0,
+        "callers that read slowly": net.slow_reader > 0,
+        "slow network": net.delay_s[1] > 0.01,
+        "slow disks": shape.disk.commit_s[1] > 0.01,
+        "commits as slow as elections": shape.disk.commit_s[1] > shape.raft.election_min_s / 2,
+        "saves on the loop's thread": shape.disk.at_once,
+        "turns with the delivery": shape.turns_at_once,
+        "clocks that drift": shape.drift > 0,
+        "lease reads": shape.lease_reads,
+        "time-outs that differ": shape.mixed_timeouts,
+        "no sessions": not shape.sessions,
+        "no sessions, sent again": shape.resend,
+        "sessions that are evicted": shape.sessions and shape.sessions_max < shape.clients,
+        "deletes": shape.deletes,
+        "shards that move": shape.groups > 1 and shape.changers > 0,
+        "scans": shape.scans,
+        "calls on many keys": shape.many,
+        "counters, transactions, expiry, watches and locks": shape.recipes,
+        "thousands of unrelated writes": shape.floods,
+        "large values": shape.value_bytes > 0,
+        "many rows": shape.rows > 0,
+        "more clients than sessions": shape.crowd > shape.sessions_max,
+        "wall clocks that differ": shape.wall_clocks_apart,
+        "several controllers at once": shape.changers > 1,
+        "one change on the heels of another": shape.changers > 0 and shape.change_every_s < 1,
+        "small pages of a move": shape.page_bytes < 1000,
+        "controller peers": shape.service,
+        "controllers that must ask what they did": not shape.service and not shape.store_sessions,
+        "a kvsrv as the store": shape.store == "kvsrv",
+        "leaders short of space at the end": shape.full_leaders,
+        "groups that form": shape.forming,
+        "a client that lies": shape.liar > Role.NOBODY,
+        "an upgrade": shape.upgrade,
+        "an upgrade from level 2": shape.upgrade and shape.old_level == STORED_LEVELS,
+        "our TCP code": shape.tcp,
+        "addresses of other groups": shape.wrong_addresses and shape.groups > 1,
+        "entries that wait to be applied": shape.limits.apply_s == 0,
+        "small logs and snapshots": shape.limits.log_bytes < 10_000,
+        "a peer that returns under load": shape.returning and shape.replicas > 2,
+        "a disk that holds one state": shape.returning and shape.replicas > 2 and shape.small_disk,
+    }
+    return [name for name, there in found.items() if there]
+
+
+def draw(seed: int) -> Shape:
+    """The shape of a seed."""
+
+    def of(trait: str) -> Random:
+        return sub_rng(seed, "trait", trait)
+
+    shape = _drawn(seed, of, tcp=of("tcp").random() < 0.27)
+    return _for_real_peers(shape) if shape.tcp else shape
+
+
+def _drawn(seed: int, of: Streams, *, tcp: bool) -> Shape:
+    store = "kvsrv" if of("store").random() < 0.12 and not tcp else "kvraft"
+    sessions = of("sessions").random() < 0.75
+    deletes = of("deletes").random() < 0.4
+    hurry = of("crowd of changers").random() < 0.12  # each asks for a change while another one is still running
+    value_bytes = of("value bytes").choice((0, 0, 0, 0, 3_000, 50_000))
+    raft, disk, rows = _raft_disk_and_rows(of)
+    service = tcp or (store == "kvraft" and of("service").random() < 0.4)
+    least_page = rows * max(20, value_bytes) // 20  # otherwise a move takes minutes
+    return Shape(
+        seed=seed,
+        store=store,
+        controllers=1 if store == "kvsrv" else of("controllers").choice((3, 3, 3, 5)),
+        service=service,
+        store_sessions=of("store sessions").random() < 0.5,
+        groups=of("groups").choice((1, 2, 2, 2, 3)),
+        replicas=of("replicas").choice((1, 2, 3, 3, 3, 3, 4, 5)),
+        shards=of("shards").choice((1, 2, 4, 12)),
+        page_bytes=max(of("pages").choice((1, 30, 1 << 20)), least_page),
+        clients=of("clients").randint(2, 5),
+        keys=of("keys").choice((1, 2, 4, 8)),
+        sessions=sessions,
+        sessions_max=of("most sessions").choice((2, 3, 50, 4096)),
+        resend=not sessions and not deletes and of("resend").random() < 0.5,
+        deletes=deletes,
+        lease_reads=of("leases").random() < 0.4,
+        mixed_timeouts=of("time-outs 234").random() < 0.1,  # this stream spares the seeds that tests name
+        changers=4 if hurry else of("changers").choice((0, 1, 1, 1, 2, 2, 3)),
+        change_every_s=0.15 if hurry else of("pace of changes").choice((0.5, 1.5, 1.5)),
+        think_s=of("think time").choice((0.02, 0.1, 0.2)),
+        deadline_s=max(of("deadline").choice((0.5, 2.0, 5.0)), 4 * disk.commit_s[1]),
+        scans=of("scans").random() < 0.4,
+        many=of("many keys").random() < 0.25,
+        recipes=of("recipes").random() < 0.35,
+        value_bytes=value_bytes,
+        rows=rows,
+        crowd=of("crowd").choice((0, 0, 0, 0, 0, 0, 0, 60, 60, 200)),
+        drift=_maybe(of("drift"), 0.045, 0.5),
+        wall_clocks_apart=of("wall clocks").random() < 0.5,
+        fault_every_s=of("pace of faults").choice((0.3, 0.8, 2.0)),
+        fault_s=of("length of faults").choice((0.3, 1.0, 2.5)),
+        events=(TCP_EVENTS if tcp else EVENTS) * (LONG_TIMES if of("long").random() < LONG_SHARE else 1),
+        turns_at_once=of("turns at once").random() < 0.5,
+        returning=of("returning").random() < 0.3,
+        small_disk=of("small disk").random() < 0.5,
+        full_leaders=of("full leaders").random() < 0.25,
+        forming=of("forming").random() < 0.3,
+        liar=of("liar").choice((Role.NOBODY, Role.NOBODY, Role.READ, Role.WRITE)),
+        wrong_addresses=of("wrong addresses").random() < 0.25,
+        upgrade=service and of("upgrade").random() < 0.6,
+        old_level=of("old level").choice((FIRST_LEVEL, of("later level").randrange(FIRST_LEVEL + 1, LEVEL))),
+        tcp=tcp,
+        net=_net(of),
+        disk=disk,
+        raft=raft,
+        limits=_limits(of),
+    )
+
+
+def _for_real_peers(shape: Shape) -> Shape:
+    """A peer and a call cost several times as much there, so the largest clusters and loads are left to other seeds."""
+    return replace(
+        shape,
+        controllers=3,
+        replicas=shape.replicas if shape.groups == 1 else min(shape.replicas, 3),
+        crowd=min(shape.crowd, 20),
+        think_s=max(shape.think_s, 0.1),
+        raft=replace(shape.raft, reads_max=RaftConfig().reads_max),  # all peers ask the controllers at once
+    )
+
+
+def _raft_disk_and_rows(of: Streams) -> tuple[RaftConfig, DiskConditions, int]:
+    raft = _raft(of)
+    disk, rows = _disk(of, raft.election_min_s), of("rows").choice((0, 0, 0, 0, 0, 15, 40))
+    if disk.commit_s[1] > raft.election_min_s / 2:
+        rows = 0  # work that has piled up would take minutes if each entry needs its own commit
+        raft = replace(raft, append_bytes_max=2 << 20, effects_bytes_max=4 << 20)
+    return raft, disk, rows
+
+
+def _maybe(rng: Random, most: float, share: float = 0.4) -> float:
+    return rng.uniform(0, most) if rng.random() < share else 0.0
+
+
+def _net(of: Streams) -> NetConditions:
+    return NetConditions(
+        delay_s=(0.001, of("net delay").choice((0.004, 0.004, 0.027))),
+        request_loss=_maybe(of("request loss"), 0.12),
+        reply_loss=_maybe(of("reply loss"), 0.12),
+        duplicate=_maybe(of("duplication"), 0.2),
+        reorder=_maybe(of("reordering"), 0.1),
+        reorder_s=(0.01, of("reordering delay").choice((0.1, 1.0))),
+        silent=of("silent loss").random() < 0.5,
+        slow_reader=_maybe(of("slow readers"), 0.8, 0.3),
+    )
+
+
+def _disk(of: Streams, election_min_s: float) -> DiskConditions:
+    """In most worlds two commits fit into the shortest election timeout. In some, a single one can take longer."""
+    slow = min(of("slow disks").choice((1, 1, 10, 40, 100)), election_min_s / 0.0034)
+    if of("disks slower than elections").random() < 0.08:
+        slow = min(of("how much slower").uniform(0.7, 1.4) * election_min_s, SLOWEST_S) / 0.0012
+    commit_s = (0.0003 * slow, 0.0012 * slow)
+    at_once = commit_s[1] < FAST_S and of("commits at once").random() < 0.6
+    return DiskConditions(commit_s=commit_s, announce_s=(0.0001 * slow, 0.0005 * slow), at_once=at_once)
+
+
+def _raft(of: Streams) -> RaftConfig:
+    """Small limits split what usually fits into one message or one save."""
+    heartbeat = of("heartbeat").choice((0.05, 0.1, 0.1, 0.2))
+    shortest = heartbeat * of("shortest election").choice((2, 3, 4))
+    return RaftConfig(
+        heartbeat_s=heartbeat,
+        election_min_s=shortest,
+        election_max_s=shortest * of("longest election").choice((1.5, 2, 3)),
+        idle_after_s=of("idle after").choice((0.02, 0.3, 1.0)),
+        idle_heartbeat_s=heartbeat * of("idle heartbeat").choice((1, 4, 10)),
+        window_messages=of("window messages").choice((1, 4, 64)),
+        reads_max=of("most reads").choice((1, 3, 8192)),
+        read_rounds_max=of("read rounds").choice((1, 2, 16)),
+        append_bytes_max=of("append bytes").choice((1, 200, 2 << 20)),
+        window_bytes=of("window bytes").choice((2 << 20, 8 << 20)),
+        effects_bytes_max=of("take bytes").choice((1, 300, 4 << 20)),
+        storage_stall_s=5.0,
+    )
+
+
+def _limits(of: Streams) -> NodeLimits:
+    log_bytes = of("log bytes").choice((600, 2_000, 10_000, 16 << 20))
+    limits = NodeLimits(
+        batch_operations=of("batches").choice((1, 4, 128)),
+        log_bytes=log_bytes,
+        keep_bytes=of("kept log").choice((0, log_bytes // 2)),
+        flush_bytes=of("flush bytes").choice((200, 4_000, 1 << 20)),
+        flush_idle_s=of("idle flush").choice((0.05, 0.3, 1.0)),
+    )
+    if of("applying waits").random() < 0.2:  # no virtual time passes in a turn, so only 0 ends one early
+        limits = replace(limits, apply_s=0.0, pending_bytes=limits.flush_bytes)
+    return limits

@@ -1,0 +1,99 @@
+"""The file through which a test asks its real peers to audit their restarts, and gets the results, one in each line.
+
+**The rule**: a peer audits its start only while a test holds the file's lock. Any other start pays one `access` call.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+
+from shardkv.peer.hardware import OnStarted, no_audit
+from shardkv.peer.settings import PeerSettings
+from shardkv.places import RUN_FOLDER
+from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.storage import LOG_TABLES, state_tables
+from shardkv.store.data_file import check_pages
+from shardkv.store.directory import has_owner
+from shardkv.store.engine import Engine, StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.cluster.processes import LockHeld, is_locked, take_lock
+from shardkv.tools.testkit.audit.results import Result, Results
+
+FILE = f"{RUN_FOLDER}/audit"
+
+
+class AuditFile:
+    """The test's side, for the cluster in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / FILE
+        self._lock: int | None = None
+        self._read_bytes = 0
+        self._results = Results()
+
+    def open(self) -> None:
+        """Have each start from now on audited. Do nothing if that is so already, also for another object."""
+        if self._lock is None:
+            self._path.parent.mkdir(exist_ok=True)
+            with suppress(LockHeld):
+                self._lock = take_lock(self._path)
+                self._read_bytes = os.fstat(self._lock).st_size  # a copied directory brings another test's results
+
+    def renew(self) -> None:
+        """Lock the file again if the test has deleted it, or has replaced the directory by a copy."""
+        if self._lock is not None:
+            with suppress(OSError):  # the start that follows says what is wrong with the directory
+                if not is_locked(self._path):
+                    self.close()
+                    self.open()
+
+    def results(self) -> Results:
+        """Return what the peers have reported so far."""
+        if self._lock is not None:
+            *lines, _unfinished = os.pread(self._lock, os.fstat(self._lock).st_size, self._read_bytes).split(b"\n")
+            for line in lines:
+                self._read_bytes += len(line) + 1
+                with suppress(ValueError):  # a full disk has cut the line
+                    self._results.add(Result(*json.loads(line)))
+        return self._results
+
+    def close(self) -> None:
+        """Read the last results, and remove the file."""
+        if self._lock is not None:
+            self.results()
+            os.close(self._lock)
+            self._lock = None
+            with suppress(OSError):  # the test may have deleted or unmounted the directory
+                self._path.unlink()
+
+
+def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) -> OnStarted:
+    """Begin the audit of a real peer's start, if a test runs the cluster in `folder`."""
+    path = folder / FILE
+    if not (os.access(path, os.R_OK | os.W_OK) and is_locked(path)):
+        return no_audit
+    from shardkv.tools.testkit.audit.restart import begin_audit  # an ordinary start must not load the disk reader
+
+    with ExitStack() as stack:
+        log = _open_if_sound(stack, settings.directory / "log", LOG_TABLES)
+        state = _open_if_sound(stack, settings.directory / "state", state_tables(machine.tables))
+        return begin_audit(settings.name, log, state, machine, partial(_append, path))
+
+
+def _open_if_sound(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engine | None:
+    """Open a database without changing a byte. Return None if reading it could kill this process."""
+    with suppress(StoreError, OSError):
+        if not has_owner(path) and check_pages(path) is None:
+            return stack.enter_context(closing(LmdbEngine.open_readonly(path, tables, lock=False)))
+    return None
+
+
+def _append(path: Path, result: Result) -> None:
+    # One write, because all peers share the file. It is not created again after the test has removed it.
+    with suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND), "wb", buffering=0) as file:
+        file.write(f"{json.dumps(result)}\n".encode())

@@ -1,0 +1,179 @@
+"""The audit of one restart, which runs inside the peer, real or simulated.
+
+1. Before the peer opens its disk, read it.
+2. Before the peer's first message, compare its Raft core with that. Then read the disk again: a start also writes, and what
+   it spoils there would look right to the audit of the next start.
+3. When the peer has applied its log up to the recovered commit index, compare its state with the disk reader's replay.
+   Do so again at the last recovered entry, if the group commits that.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine
+from shardkv.peer.hardware import OnStarted, no_audit
+from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.rsm import Rsm
+from shardkv.raftlog.sessions import SESSIONS_MAX
+from shardkv.raftlog.storage import went_back
+from shardkv.raftlog.types import ZERO, HardState, LogId, Mode
+from shardkv.store.engine import Engine
+from shardkv.tools.inspect.words import position
+from shardkv.tools.testkit.audit.facts import Facts, RaftFields, mode_words, state_facts, vote_facts
+from shardkv.tools.testkit.audit.results import Result
+from shardkv.tools.testkit.audit.stored import UNREADABLE, Stored, in_term_of, read_stored, replay
+
+Report = Callable[[Result], None]
+
+NO_LOG, ENDED = "log/ was unreadable", "the peer ended in its start"
+DAMAGED_LOG, LOST_STATE = "log/ was damaged", "state/ was damaged or lost"
+OWN_MACHINE, NO_REPLAY = "the state machine is the test's own", "the replay did not finish"
+DEPEND_ON_STATE = ("snapshot", "commit index", "committed members")
+
+
+def begin_audit(
+    peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: Report
+) -> OnStarted:
+    """Read the disk of a peer that is about to start, and return the function to call with its node.
+
+    A database that cannot be opened is None. The caller may close both afterwards.
+    """
+    stored = None
+    with suppress(*UNREADABLE):
+        stored = None if log is None else read_stored(log, state)
+    if stored is None:
+        report(Result(peer, "not", NO_LOG, is_update=False))
+        return no_audit
+    if stored.starts == 0:  # a new disk has nothing to recover
+        return no_audit
+    report(Result(peer, "not", ENDED, is_update=False))
+    return _Restart(peer, stored, _expected_states(stored, state, machine), report).compare
+
+
+class _Restart:
+    """One restart, from the moment at which its disk has been read."""
+
+    def __init__(self, peer: str, before: Stored, states: dict[LogId, Facts], report: Report) -> None:
+        self._peer = peer
+        self._before = before
+        self._states = states
+        self._report = report
+        self._differences: dict[str, str] = {}
+        self._gap = ""
+        self._start = 0
+
+    def compare(self, node: Node) -> None:
+        """Compare the node with the disk as it was and as it is, and wait for the end of its replay."""
+        rsm, running = node.rsm, _running_fields(node)
+        self._start = node.core.state.boot
+        after = read_stored(node.log.engine, rsm.writer.engine)
+        # The peer may have found damage in a record that the audit does not read.
+        was_emptied = self._before.applied is None or after.applied == ZERO != self._before.applied
+        self._compare_with_old_disk(running, was_emptied)
+        self._compare_with_new_disk(running, after)
+        if self._gap:  # the repaired disk says what there is to replay
+            self._states = _expected_states(after, rsm.writer.engine, rsm.machine)
+        if _same_machine(rsm.machine) is None or rsm.sessions_max != SESSIONS_MAX:
+            self._tell(OWN_MACHINE)
+        elif not self._states:
+            self._tell(LOST_STATE)
+        else:
+            self._tell(NO_REPLAY)
+            self._await_replay(rsm, running.last)
+
+    def _compare_with_old_disk(self, running: RaftFields, was_emptied: bool) -> None:
+        before = self._before
+        if before.starts is not None:
+            self._note({"earlier starts": str(before.starts)}, {"earlier starts": str(self._start - 1)})
+        if before.raft is None:
+            self._gap, expected = DAMAGED_LOG, vote_facts(in_term_of(before.hard, running.last))
+            self._check_lost_entries(running)
+        elif was_emptied and before.is_installing:  # only the lost state knew whether the log had to be replaced
+            self._gap, expected = LOST_STATE, vote_facts(in_term_of(before.hard, running.last))
+        elif was_emptied:
+            self._gap = LOST_STATE
+            expected = {name: words for name, words in before.raft.facts().items() if name not in DEPEND_ON_STATE}
+        else:
+            expected = before.raft.facts()
+        self._note(expected, running.facts())
+
+    def _check_lost_entries(self, running: RaftFields) -> None:
+        """Check that a peer whose repair has cut entries will not vote before it has them again."""
+        reached, hard = self._before.hard.log_end, running.hard
+        may_be_replaced = self._before.is_installing is not False
+        if may_be_replaced or running.last.index >= reached.index:
+            return
+        waits_for_them = hard.mode is Mode.RECOVERING and hard.recover_to >= reached
+        if not (waits_for_them or went_back(hard) or hard.mode is Mode.FORMING):
+            self._differences["lost entries"] = (
+                f"the log had reached {position(reached)}, but the peer's ends at {position(running.last)}, "
+                f"and its mode is {mode_words(hard)}"
+            )
+
+    def _compare_with_new_disk(self, running: RaftFields, after: Stored) -> None:
+        if after.raft is not None:
+            self._note(after.raft.facts(), running.facts(), "after the start the disk has")
+        elif after.is_installing is not None:  # a start does not need the damaged record of a dropped installation
+            self._differences["log"] = "the peer runs, but its start has left damaged or missing entries on the disk"
+        if after.is_installing:
+            self._differences["installation"] = "the peer runs, but its start has left a snapshot half installed"
+
+    def _await_replay(self, rsm: Rsm, last: LogId) -> None:
+        overlay = rsm.overlay
+
+        def compare_state() -> None:
+            was_replaced = rsm.overlay is not overlay  # a snapshot has overtaken the replay
+            if was_replaced or rsm.applied.index >= last.index:
+                rsm.on_applied = None
+            if not was_replaced and (expected := self._states.get(rsm.applied)):
+                with suppress(*UNREADABLE):  # the test has damaged the state meanwhile
+                    self._note(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
+                    self._tell()
+
+        rsm.on_applied = compare_state
+        compare_state()
+
+    def _note(self, disk: Facts, peer: Facts, disk_has: str = "the disk had") -> None:
+        for name, words in disk.items():
+            if peer[name] != words:
+                self._differences.setdefault(name, f"{disk_has} {words}, but the peer has {peer[name]}")
+
+    def _tell(self, gap: str = "") -> None:
+        gap = self._gap or gap
+        differences = [f"{name}: {text}" for name, text in self._differences.items()]
+        self._report(Result(self._peer, "partly" if gap else "fully", gap, differences, self._start))
+
+
+def _running_fields(node: Node) -> RaftFields:
+    core, log = node.core.state, node.core.state.log
+    return RaftFields(
+        HardState(core.term, core.vote, core.commit, core.mode, core.recover_to, core.highest),
+        log.base,
+        log.slice(log.base.index + 1, log.last.index, sys.maxsize) if log.last != log.base else (),
+        core.membership,
+        core.committed_membership,
+        None if core.needs_snapshot else node.rsm.applied,
+    )
+
+
+def _expected_states(stored: Stored, state: Engine | None, machine: StateMachine) -> dict[LogId, Facts]:
+    """Return the result of `replay`, or nothing if the disk does not determine the state."""
+    own_copy = _same_machine(machine)
+    if own_copy is None or state is None or stored.raft is None or stored.raft.snapshot is None:
+        return {}
+    try:
+        return replay(stored.raft, state, own_copy)
+    except Exception:  # noqa: BLE001  # tidy: the peer meets the same damage or bug, and must be the one to handle it
+        return {}
+
+
+def _same_machine(machine: StateMachine) -> VersionedMachine | None:
+    """Return a new machine of the same kind, or None for a user's own, whose `apply` may have side effects."""
+    if type(machine) is GroupMachine:
+        return GroupMachine(machine._shards)
+    return KvMachine() if type(machine) is KvMachine else None

@@ -1,0 +1,145 @@
+"""Offer the buffered writes of a fork as points for an interrupt, although they make no system call.
+
+`print`, `csv`, `pickle` and `writelines` call a file's `write` from C, where no trace or profile hook sees it. So the fork
+replaces that method in Python's file classes. At a point it makes a system call, during which the injector can send SIGINT.
+
+Our code must never run the signal's handler, or it would raise where Python does not, as between the items of
+`writelines(["a", "b"])`. So the hooks remove themselves before the signal comes, and return while it is still pending.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import io
+import json
+import os
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial, update_wrapper
+from types import MethodType
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.check_crashes.folder import is_in
+from shardkv.tools.testkit.check_crashes.lines import source_line
+from shardkv.tools.testkit.check_crashes.watcher import BUFFERED
+
+BEFORE, AFTER = "before", "after"
+TURNS = {BEFORE: (1,), AFTER: (1, 2, 3, 10, 100)}
+"""Which writes of each source line get a point. `json.dump` writes once for each token."""
+MOST_WRITES = 20_000
+"""After so many writes the hooks end, so that they cannot slow a program down until it times out."""
+ANNOUNCEMENT = f"{BUFFERED} buffered write ".encode()
+_PATH = "_shardkv_path"
+_LAYERS = ("raw", "gzip_file", "fileobj", "_fp", "_fileobj", "raw")
+"""The attributes that lead from a buffer to its real file, also through `gzip`, `bz2`, `lzma` and `zipfile`."""
+
+
+class WritePoint(NamedTuple):
+    """The moment before or after the `turn`th buffered write of a source line."""
+
+    turn: int
+    moment: str
+    line: str
+
+
+class BufferedWrites:
+    """The hooks of one fork. They announce the point `chosen`, or else all points, on the descriptor `marks`."""
+
+    def __init__(self, folder: str, marks: int, chosen: WritePoint | None) -> None:
+        self.is_armed = False
+        self._folder, self._marks, self._chosen = folder, marks, chosen
+        self._turns, self._writes = Counter[tuple[str, str]](), 0
+        self._hooks = [_WriteHook(kind, self) for kind in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)]
+        os.register_at_fork(after_in_child=self.remove)
+
+    def remove(self) -> None:
+        """Give the file classes their own methods back."""
+        self.is_armed = False
+        for hook in self._hooks:
+            hook.remove()
+
+    def remarks(self) -> list[str]:
+        """Say which writes got no point, for the summary."""
+        remarks = []
+        if any(moment == AFTER and turn > 3 for (moment, _), turn in self._turns.items()):
+            remarks.append(f"at most {len(TURNS[AFTER])} buffered writes of each source line")
+        if self._writes > MOST_WRITES:
+            remarks.append(f"no buffered write after the first {MOST_WRITES:,}")
+        return remarks
+
+    def path_of(self, file: Any) -> str:
+        """Return the path of a file object in the folder, or "" if its writes are no points."""
+        attributes = file.__dict__
+        if _PATH not in attributes:
+            attributes[_PATH] = ""
+            with suppress(AttributeError, OSError, ValueError):  # it is closed, or has no real file
+                attributes[_PATH] = self._find_path(file)
+        return str(attributes[_PATH])
+
+    def _find_path(self, file: Any) -> str:
+        buffer = file.buffer if isinstance(file, io.TextIOWrapper) else file
+        raw = buffer
+        for layer in _LAYERS:
+            raw = getattr(raw, layer, raw)
+        if not isinstance(raw, io.FileIO):  # the `fileno` of another class may have effects, as in a spooled file
+            return ""
+        buffer.__dict__[_PATH] = ""  # or text would count again when it is passed on
+        path = os.readlink(f"/proc/self/fd/{raw.fileno()}")
+        return os.path.relpath(path, self._folder) if is_in(self._folder, path) else ""
+
+    def announcement(self, moment: str, file: object) -> Iterator[int]:
+        """Count a write of the hook's caller. Return an iterator that announces its point, if it has one, from C code."""
+        point, messages = self._count(moment) if self.is_armed else None, []
+        if point and self._chosen in (None, point):
+            messages.append(ANNOUNCEMENT + json.dumps([self.path_of(file), point]).encode())
+            if self._chosen:
+                self.remove()
+        return map(partial(os.write, self._marks), messages)
+
+    def _count(self, moment: str) -> WritePoint | None:
+        self._writes += moment == AFTER
+        if self._writes > MOST_WRITES:
+            self.remove()
+            return None
+        line = source_line(sys._getframe(1), 0)
+        turn = self._turns[moment, line] = self._turns[moment, line] + 1
+        return WritePoint(turn, moment, line) if turn in TURNS[moment] else None
+
+
+class _WriteHook:
+    """A descriptor that takes the place of `write` in one file class.
+
+    Python runs signal handlers after a call and at the end of a loop, but not after unpacking or at a return. That is why
+    both hooks end by unpacking an iterator.
+    """
+
+    def __init__(self, kind: type, writes: BufferedWrites) -> None:
+        self._kind, self._writes, self._original = kind, writes, vars(kind)["write"]
+        self._function: Any = update_wrapper(partial(self._write), self._original)
+        _set_write(kind, self)
+
+    def remove(self) -> None:
+        _set_write(self._kind, self._original)
+        self._function.__setstate__((self._original, (), None, vars(self._function)))  # `csv` keeps the bound method
+
+    def __get__(self, file: object, owner: type | None = None) -> Any:
+        if file is None or not self._writes.path_of(file):
+            return self._original.__get__(file, owner)
+        method = MethodType(self._function, file)
+        [*_] = self._writes.announcement(BEFORE, file)  # in `file.write(compute())`, this interrupts `compute`
+        return method
+
+    def _write(self, file: object, /, *args: object, **keywords: object) -> object:
+        written = self._original(file, *args, **keywords)
+        [*_] = self._writes.announcement(AFTER, file)
+        return written
+
+
+def _set_write(kind: type, method: object) -> None:
+    """Set `write` in a built-in class, which `setattr` refuses. A subclass would miss the files that C code opens."""
+    (attributes,) = gc.get_referents(vars(kind))
+    attributes["write"] = method
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))

@@ -1,0 +1,109 @@
+"""`check_crashes`: checks its arguments, and chooses the engine."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import warnings
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from shardkv.tools.common.fault_names import name_in
+from shardkv.tools.testkit.check_crashes.folder import borrowed
+from shardkv.tools.testkit.check_crashes.forks import Forks
+from shardkv.tools.testkit.check_crashes.functions import NeedsAsyncio, refusal, requires
+from shardkv.tools.testkit.check_crashes.report import KINDS, judge
+from shardkv.tools.testkit.check_crashes.trial import Trial
+from shardkv.tools.testkit.world.base.current import playing
+from shardkv.tools.testkit.world.one_call import check_in_process
+from shardkv.tools.testkit.world.sweeps.sweep import RUNS
+
+TIMEOUT_S = 60
+
+
+def check_crashes(
+    action: Callable[[], object] | Callable[[Callable[[Any], None]], object],
+    *,
+    check: Callable[[bool, list[Any]], object] | Callable[[bool], object] | Callable[[], object],
+    setup: Callable[[], object] | None = None,
+    folder: str | os.PathLike[str] | None = None,
+    kinds: Sequence[str] = ("crash",),
+    recover: Callable[[], object] | None = None,
+    runs: int = RUNS,
+    strict: bool = True,
+    timeout_s: float = TIMEOUT_S,
+) -> str:
+    """Inject a fault at each file call of `action`, and check each state that its files can be left in.
+
+    `kinds` chooses the faults. "crash", the default, cuts the power, also after the action has returned. "kill" ends the
+    process, and loses no finished write. "interrupt" sends SIGINT, as Ctrl-C does. "disk-full" makes writes, creates,
+    `mkdir` and `fsync` fail with `ENOSPC`, and cuts writes short. All but "crash" need `folder`. The last two run `setup`
+    and `action` again for each fault.
+
+    `setup` runs first. It gets no faults, and all that it writes is durable.
+
+    `check` runs after the fault, and gets none itself. Its first argument, if it takes one, says whether `action` had
+    returned without raising. It fails by raising an exception, or by returning `False`. Results other than `None` and
+    booleans are a `TypeError`. All functions may be async, and `sys.exit(0)` counts as a return.
+
+    With `folder`, such as `tmp_path`, strace records `setup` and `action` in a fork of the test. Each state is
+    checked in a new fork. The folder is their current one, and afterwards it is as it was. Each fork may take
+    `timeout_s` seconds. `action(acknowledge)` can call `acknowledge(value)`, and `check(returned, acknowledged)` gets
+    the list of values that were acknowledged. `recover` runs before each check, and gets faults too.
+
+    Without `folder`, the crash is simulated in the test's process. Each run begins in a new, empty current folder, so
+    the functions use relative paths, and no threads or child processes.
+
+    If a kind has more than `runs` states, a sample is tried. Returns a line for each kind that says what was tried;
+    pytest prints them.
+
+    Raises `AssertionError` if a check fails, with the fault, the file calls and the path of a copy of the folder.
+    Raises `NotSimulated` if it cannot judge the program, a kind never strikes, or `folder` is given and strace is
+    missing. With `strict=False`, doubts about files outside of the folder, variables and databases only give a warning.
+    """
+    __tracebackhide__ = True
+    for name, function in {"action": action, "check": check, "setup": setup, "recover": recover}.items():
+        if not callable(function) and (function is not None or name in ("action", "check")):
+            raise TypeError(f"check_crashes: {name} must be a function, like `lambda: save(1)`, not {function!r}")
+    if type(runs) is not int or runs < 1:
+        raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
+    if type(timeout_s) not in (int, float) or not timeout_s > 0:
+        raise ValueError(f"check_crashes: timeout_s must be a number above 0, not {timeout_s!r}")
+    if recover and requires(recover, 0, ""):
+        raise TypeError("check_crashes: recover must take no arguments")
+    kinds = _checked(kinds)
+    if folder is None:
+        for kind in (kind for kind in kinds if kind != "crash"):
+            raise refusal(f'the kind "{kind}" needs a real process: pass the folder of its files, like folder=tmp_path')
+        if recover or timeout_s != TIMEOUT_S or requires(action, 0, "") or requires(check, 1, ""):
+            raise TypeError("check_crashes: recover=, timeout_s= and the arguments for acknowledgements need folder=")
+        return check_in_process(action, check, setup, runs, strict)
+    if not isinstance(folder, str | os.PathLike) or not folder:
+        raise TypeError(f"check_crashes: folder must be a path, like tmp_path, not {folder!r}")
+    if playing.world is not None:
+        raise refusal("folder= runs real processes, so call it outside of a simulated world")
+    if not shutil.which("strace"):
+        raise refusal("folder= needs strace. Install it with `apt-get install strace` or `dnf install strace`")
+    with borrowed(path := Path(folder).resolve()) as before:
+        trial = Trial(Forks(path, timeout_s), before, action, check, setup, recover, runs, strict)
+        summary = ""
+        with suppress(NeedsAsyncio):
+            summary = judge(trial, kinds)
+        summary = summary or judge(trial := replace(trial, runner=asyncio.Runner()), kinds)
+    for text in trial.warnings:
+        warnings.warn(f"check_crashes: {text}", stacklevel=2)
+    return summary
+
+
+def _checked(kinds: Sequence[str]) -> tuple[str, ...]:
+    """Validate the argument `kinds` of `check_crashes`, and return each kind of fault once. A single name needs no list.
+    Raises `ValueError`."""
+    names = [kinds] if isinstance(kinds, str) else list(kinds) if isinstance(kinds, Iterable) else []
+    found = tuple(dict.fromkeys(name_in(name, KINDS) if isinstance(name, str) else "" for name in names))
+    if not found or not KINDS.keys() >= set(found):
+        raise ValueError(f"check_crashes: kinds must be one or more of {', '.join(map(repr, KINDS))}, not {kinds!r}")
+    return found

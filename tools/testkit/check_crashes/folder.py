@@ -1,0 +1,248 @@
+"""The user's folder. Its files are moved aside by one rename. They are written only if the program deletes them there."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import stat
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from types import ModuleType
+from typing import NamedTuple
+
+from shardkv.tools.testkit.check_crashes.functions import refusal
+from shardkv.tools.testkit.powercut.disk import SOCKET, make_link
+from shardkv.tools.testkit.powercut.program import FILES_BYTES_MAX
+
+_ENDINGS = (signal.SIGTERM, signal.SIGHUP)
+
+
+class Entry(NamedTuple):
+    """A file (bytes), a symbolic link or `SOCKET` (str) or a directory (None). Hard links have the same `inode`."""
+
+    content: bytes | str | None
+    inode: int
+    mode: int | None = None
+    times_ns: tuple[int, int] | None = None
+    """These are the times of the file's last access and last change, in nanoseconds."""
+
+
+Tree = dict[str, Entry]
+"""By relative path. A directory comes before what is in it."""
+
+
+def is_in(folder: Path | str, path: str) -> bool:
+    """Whether the path is the folder, or below it."""
+    return f"{path}/".startswith(f"{str(folder).rstrip('/')}/")
+
+
+def descriptors() -> dict[int, str]:
+    """What this process has open."""
+    found = {}
+    for number in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            found[int(number)] = os.readlink(f"/proc/self/fd/{number}")
+    return found
+
+
+@contextmanager
+def borrowed(folder: Path) -> Iterator[Tree]:
+    """Yields what the folder holds. During the block, another directory is at its path."""
+    __tracebackhide__ = True
+    lock = Path(f"{folder}.before-crashes")
+    aside = lock / folder.name
+    if lock.exists():
+        back = f"Your files are in {aside}: put that in the folder's place. Then remove" if aside.exists() else "Remove"
+        raise refusal(f"another call uses {folder}, or was killed. {back} the empty {lock}")
+    if not folder.is_dir():
+        raise ValueError(f"check_crashes: folder must be a directory that exists, like tmp_path, not {str(folder)!r}")
+    _refuse_if_in_use(folder)
+    try:
+        before, mode, undo = read_tree(folder), folder.stat().st_mode, ExitStack()
+    except PermissionError as error:
+        raise refusal(f"{error.filename} cannot be read, and each state needs a copy of it") from None
+    for name in (name for name, entry in before.items() if entry.content == SOCKET):
+        raise refusal(f"{folder / name} is a socket, whose server a copy would lack. Start the server in `setup`")
+    with _terminating_in_order():
+        try:
+            with _uninterrupted():
+                try:
+                    lock.mkdir()
+                    undo.callback(lock.rmdir)
+                    folder.rename(aside)
+                except OSError as error:
+                    raise refusal(
+                        f"{folder} cannot be moved aside ({error.strerror}). Use a folder inside it"
+                    ) from None
+                undo.pop_all()
+                undo.callback(_put_back, folder, aside, before, mode)
+            yield before
+        finally:
+            with _uninterrupted():
+                undo.close()
+
+
+def _put_back(folder: Path, aside: Path, before: Tree, mode: int) -> None:
+    """Restore the user's original `folder` from the place `aside` to which it was moved for the test.
+
+    A program that prunes the folder's neighbours may have deleted files there. These are written again from `before`, their
+    copy in memory.
+    """
+    if not aside.is_dir():
+        aside.mkdir(parents=True)
+        aside.chmod(mode)
+    if missing := {name: entry for name, entry in before.items() if not os.path.lexists(aside / name)}:
+        _write_entries(aside, missing)
+    _remove(folder)
+    aside.rename(folder)
+    with suppress(OSError):  # the program has put something there; the next call names it
+        aside.parent.rmdir()
+
+
+class _Terminated(BaseException):
+    """This exception is raised when SIGTERM or SIGHUP arrives, so that the user's folder is restored before the process
+    ends."""
+
+
+def _terminate(number: int, _: object) -> None:
+    raise _Terminated(number)
+
+
+def restore_signals() -> None:
+    """Give SIGTERM and SIGHUP their default action back, if `borrowed` has replaced it. Each forked process calls this
+    first."""
+    for number in _ENDINGS:
+        if signal.getsignal(number) is _terminate:
+            signal.signal(number, signal.SIG_DFL)
+
+
+@contextmanager
+def _terminating_in_order() -> Iterator[None]:
+    """While the block runs, turn a SIGTERM or SIGHUP that would end the process at once into an exception. The block's
+    cleanup then runs before the process ends. This works only in the main thread."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    try:
+        for number in _ENDINGS:
+            if signal.getsignal(number) is signal.SIG_DFL:
+                signal.signal(number, _terminate)
+        yield
+    except _Terminated as error:
+        restore_signals()
+        signal.raise_signal(error.args[0])
+        raise SystemExit(128 + error.args[0]) from None  # the first process of a container ignores the signal
+    finally:
+        restore_signals()
+
+
+@contextmanager
+def _uninterrupted() -> Iterator[None]:
+    """Ctrl-C, pytest-timeout and `_ENDINGS` strike after the block."""
+    numbers = (
+        (signal.SIGINT, signal.SIGALRM, *_ENDINGS) if threading.current_thread() is threading.main_thread() else ()
+    )
+    with ExitStack() as later, ExitStack() as handlers:
+        for number in (number for number in numbers if signal.getsignal(number) is not None):
+            old = signal.signal(number, lambda caught, _: later.callback(signal.raise_signal, caught))
+            handlers.callback(signal.signal, number, old)
+        yield
+
+
+def _refuse_if_in_use(folder: Path) -> None:
+    def held() -> list[str]:
+        maps = os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
+        paths = (*descriptors().values(), *(line.split(maxsplit=5)[-1] for line in maps))
+        return [path for path in paths if is_in(folder, path)]
+
+    __tracebackhide__ = True
+    code = [str(vars(module).get("__file__")) for module in list(sys.modules.values()) if type(module) is ModuleType]
+    for needed in (os.path.realpath(tempfile.gettempdir()), sys.prefix, *code):
+        if is_in(folder, needed):
+            raise refusal(f"{folder} holds {needed}, which Python needs. Give the data a folder of its own")
+    if held():
+        gc.collect()
+        for path in held():
+            raise refusal(f"{path} is open in the test. Close it; open it in `setup` or the action, and in `check`")
+
+
+def read_tree(folder: Path) -> Tree:
+    """Raises `NotSimulated` if the folder is too large, or has special files."""
+    tree, size_bytes, paths = {}, 0, sorted(folder.iterdir())
+    for path in paths:
+        status = path.lstat()
+        if (size_bytes := size_bytes + status.st_size) > FILES_BYTES_MAX:
+            raise refusal(f"{folder} has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
+        content: bytes | str | None = None
+        if stat.S_ISDIR(status.st_mode):
+            paths += sorted(path.iterdir())
+        elif stat.S_ISLNK(status.st_mode):
+            content = os.readlink(path)
+        elif stat.S_ISSOCK(status.st_mode):
+            content = SOCKET
+        elif stat.S_ISREG(status.st_mode):
+            content = path.read_bytes()
+        else:
+            raise refusal(f"{path} is not a file, a directory or a symbolic link")
+        times_ns = status.st_atime_ns, status.st_mtime_ns
+        tree[str(path.relative_to(folder))] = Entry(content, status.st_ino, stat.S_IMODE(status.st_mode), times_ns)
+    return tree
+
+
+def read_times(folder: Path) -> dict[str, tuple[int, int]]:
+    """Return the access and change time of each file in `folder`, by relative path. No file is opened, because closing it
+    would release the process's locks on it."""
+    found = {}
+    for place, _, names in os.walk(folder):
+        for path in (Path(place, name) for name in names):
+            with suppress(OSError):
+                status = path.lstat()
+                found[str(path.relative_to(folder))] = status.st_atime_ns, status.st_mtime_ns
+    return found
+
+
+def write_tree(folder: Path, tree: Tree, *real: Tree) -> None:
+    """Replace the folder. A missing mode comes from the `real` trees, and so do the times of a file with equal content."""
+    _remove(folder)
+    folder.mkdir(0o700, parents=True)
+    _write_entries(folder, tree, *real)
+
+
+def _write_entries(folder: Path, tree: Tree, *real: Tree) -> None:
+    first: dict[int, Path] = {}
+    for name, (content, inode, *_) in tree.items():
+        path = folder / name
+        if content is None:
+            path.mkdir()
+        elif isinstance(content, str):
+            make_link(path, content)
+        elif first.setdefault(inode, path) is path:
+            path.write_bytes(content)
+        else:
+            path.hardlink_to(first[inode])
+    for name, entry in reversed(tree.items()):
+        if isinstance(content := entry.content, str):
+            continue
+        alike = [one[name] for one in (*real, tree) if name in one and type(one[name].content) is type(content)]
+        same = [one for one in alike if one.content == content]
+        if modes := [one.mode for one in (*alike, *same) if one.mode is not None]:
+            os.chmod(f"{folder}/{name}", modes[-1])
+        if content is not None and (times := [one.times_ns for one in same if one.times_ns]):
+            os.utime(f"{folder}/{name}", ns=(times[-1][0], times[-1][1]))
+
+
+def _remove(path: Path) -> None:
+    """Also read-only directories. It follows no link."""
+    with suppress(FileNotFoundError):
+        if not stat.S_ISDIR(path.lstat().st_mode):
+            path.unlink()
+            return
+        path.chmod(0o700)
+        for inner in path.iterdir():
+            _remove(inner)
+        path.rmdir()

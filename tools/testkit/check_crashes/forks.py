@@ -1,0 +1,299 @@
+"""Runs a function in a fork of the test, with or without strace, and ends all processes that it has started."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import faulthandler
+import gc
+import json
+import os
+import resource
+import select
+import signal
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
+from shardkv.tools.testkit.check_crashes.folder import is_in, restore_signals
+from shardkv.tools.testkit.check_crashes.functions import OUR_FILES, Failure, forget_event_loops, noted_errors, refusal
+from shardkv.tools.testkit.check_crashes.injector import Injector
+from shardkv.tools.testkit.check_crashes.side_effects import CROSSED, KILLED, OWN_FILE_SYSTEM
+from shardkv.tools.testkit.check_crashes.watcher import ANONYMOUS, EXITING, NOTE
+from shardkv.tools.testkit.powercut.recording import strace_command
+from shardkv.tools.testkit.world.one_call import raising_subtests
+
+MOST_CALLS = 100_000
+MOST_WRITTEN_BYTES = 32 << 20
+HANGS = "hangs"
+"""The cause of a failure by the timeout."""
+DIES = "dies"
+"""This is the cause that is recorded for a failure in which the forked process has ended without a result."""
+_PR_SET_PDEATHSIG = 1
+_prctl = ctypes.CDLL(None).prctl
+
+
+@dataclass
+class Forks:
+    """Both methods return the function's result, which goes through JSON, or a `Failure`."""
+
+    folder: Path
+    timeout_s: float
+    has_killed_children: bool = False
+    """Whether a process that the latest recorded function had started still ran when the function returned."""
+
+    def run(self, function: Callable[[], object]) -> Any:
+        """Without strace."""
+        with ExitStack() as stack:
+            results, result = _pipe(stack)
+            pid = _fork(lambda: _answer(result, self._inside(function, result, None)))
+            stack.callback(_end, pid)
+            result.close()
+            return self._wait(pid, results, lambda: 0, None)
+
+    def record(
+        self, function: Callable[[], object], trace: Path, marks: int, also: Sequence[str], injector: Injector | None
+    ) -> Any:
+        """Writes to the descriptor `marks` do not count as calls.
+
+        strace becomes the parent of the fork, because many systems let a process trace only its descendants (Yama).
+        """
+        count = length = data_bytes = 0
+
+        def program() -> None:
+            for end in (go, say, said):
+                end.close()
+            if wait.read(1):
+                self._inside_traced(function, result, marks, injector)
+
+        def tracer() -> None:
+            say.write(b"%d\n" % (child := _fork(program)))
+            os.dup2(say.fileno(), 2)
+            command = strace_command(trace, child, also=also)
+            os.execve(command[0], command, {**os.environ, "LC_ALL": "C"})
+
+        def watch() -> int:
+            nonlocal count, length, data_bytes
+            said.read(1 << 16)  # a line for each new process; with a full pipe strace would wait
+            while new := os.pread(written.fileno(), 1 << 14, length).partition(b"\0")[0]:
+                length += len(new)
+                no_calls = b" resumed>", b" write(%d, " % marks, ANONYMOUS
+                count += new.count(b"\n") - sum(map(new.count, no_calls))
+                data_bytes += new.count(b"\\")  # strace writes each byte as an escape
+                if count > MOST_CALLS or data_bytes > MOST_WRITTEN_BYTES:
+                    limit = f"{MOST_CALLS:,} file calls" if count > MOST_CALLS else f"{MOST_WRITTEN_BYTES >> 20} MiB"
+                    raise refusal(f"the recording is over its limit of {limit}. Test with less data")
+            return length
+
+        __tracebackhide__ = True
+        with ExitStack() as stack:
+            (results, result), (said, say), (wait, go) = _pipe(stack), _pipe(stack), _pipe(stack)
+            written = stack.enter_context(trace.open("w+b"))
+            if injector:
+                injector.open(stack)
+            strace = _fork(tracer)
+            stack.callback(_end, strace)
+            stack.callback(_end_tracees, strace, said)
+            stack.callback(go.close)
+            result.close()
+            say.close()
+            pid, first = int(said.readline()), said.readline().decode(errors="replace").strip()
+            if first.split()[-2:] != [str(pid), "attached"]:
+                raise refusal(f"folder= needs ptrace, and strace cannot trace its own child here: {first}")
+            os.set_blocking(said.fileno(), False)
+            written.truncate(8 * MOST_WRITTEN_BYTES)  # see `lines`; the zeros take no space
+            go.write(b"!")
+            outcome = self._wait(pid, results, watch, injector)
+            self.has_killed_children = any(map(_may_write, {*_signal_tracees(strace, signal.SIGSTOP)} - {pid}))
+            _stop_tracees(strace)
+            watch()
+            return outcome
+
+    def _inside_traced(
+        self, function: Callable[[], object], result: BinaryIO, marks: int, injector: Injector | None
+    ) -> None:
+        def answer_and_stop() -> None:
+            _answer(result, outcome)
+            os.kill(os.getpid(), signal.SIGSTOP)  # an exit would cut off the calls of other threads
+
+        handlers = ExitHandlers()
+        outcome = self._inside(function, result, marks)
+        if injector and injector.is_exiting and not result.closed:  # it is closed in a fork of the program
+            _mark(marks, EXITING)
+            handlers.run(then=answer_and_stop)
+        else:
+            answer_and_stop()
+
+    def _inside(self, function: Callable[[], object], result: BinaryIO, marks: int | None) -> list[object]:
+        """Prepare the fork, and call `function`. Return its result and its failure."""
+        os.register_at_fork(after_in_child=result.close)  # the program's own forks must not answer for it
+        os.register_at_fork(after_in_child=faulthandler.disable)
+
+        def thread_fails(args: threading.ExceptHookArgs) -> None:
+            if args.exc_value is not None and args.exc_type is not SystemExit:
+                noted_errors.append(args.exc_value)
+            threading.__excepthook__(args)
+
+        threading.excepthook = thread_fails
+        try:
+            faulthandler.enable(result)
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+            sys.dont_write_bytecode = True
+            sys.addaudithook(partial(self._audit, result, marks))
+            forget_event_loops()
+            os.chdir(self.folder)
+            with raising_subtests(noted_errors):
+                return [function(), Failure.of(noted_errors[0]) if noted_errors else None]
+        except BaseException as error:  # noqa: BLE001  # tidy: the test raises it
+            if result.closed and isinstance(error, SystemExit):
+                os._exit(error.code if isinstance(error.code, int) else error.code is not None)
+            return [None, Failure.of(error)]
+
+    def _audit(self, result: BinaryIO, marks: int | None, event: str, args: tuple[Any, ...]) -> None:
+        """Note kills. Refuse renames from outside, so that `shutil.move` from /tmp copies, as it does on many machines."""
+        if result.closed:  # a fork of the program may have reused the descriptor
+            marks = None
+        if event == "os.kill" and args[1] == signal.SIGKILL:
+            _mark(marks, NOTE + KILLED)
+        elif event == "os.rename" and args[2:] == (-1, -1):
+            old, new = (os.path.realpath(Path(os.fsdecode(path)).parent) for path in args[:2])
+            if is_in(self.folder, old) != is_in(self.folder, new):
+                _mark(marks, NOTE + CROSSED)
+                raise OSError(errno.EXDEV, OWN_FILE_SYSTEM, args[0])
+
+    def _wait(self, pid: int, results: BinaryIO, watch: Callable[[], int], injector: Injector | None) -> Any:
+        __tracebackhide__ = True
+        data, hangs, until = b"", False, os.times().elapsed + self.timeout_s  # tests often freeze `time`
+        while data.count(0) < 2:
+            ready, length = _poll(results, *[injector] if injector else []), watch()
+            if injector and ready.get(injector.fileno(), 0) & select.POLLIN:
+                injector.serve(pid, length)
+            if results.fileno() in ready:
+                if not (more := results.read(1 << 16)):
+                    break
+                data += more
+            elif os.times().elapsed > until:
+                if hangs:
+                    break
+                hangs, until = True, os.times().elapsed + 5
+                _signal(pid, signal.SIGABRT)  # faulthandler writes the stack
+        else:
+            value, failure = json.loads(data.split(b"\0")[1])
+            return Failure(*failure) if failure else value
+        stack = data.decode(errors="replace").partition(f'  File "{OUR_FILES}functions.py"')[0]
+        if not hangs:
+            return Failure("its process has exited or was killed", DIES, stack)
+        others = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
+        hint = f". A fork lacks the test's threads {others}: start those that it needs inside it" if others else ""
+        return Failure(f"it has not ended within timeout_s={self.timeout_s:g}{hint}", HANGS, stack.partition("\n\n")[2])
+
+
+def _mark(marks: int | None, text: str) -> None:
+    if marks is not None:
+        os.write(marks, text.encode())
+
+
+def _answer(result: BinaryIO, outcome: list[object]) -> None:
+    _flush()
+    result.write(b"\0%s\0" % json.dumps(outcome).encode())
+
+
+def _pipe(stack: ExitStack) -> tuple[BinaryIO, BinaryIO]:
+    reading, writing = os.pipe()
+    return stack.enter_context(os.fdopen(reading, "rb", 0)), stack.enter_context(os.fdopen(writing, "wb", 0))
+
+
+def _poll(*files: BinaryIO | Injector) -> dict[int, int]:
+    """Wait up to 100 ms until one of these files can be read. Return the poll events by file descriptor."""
+    poll = select.poll()
+    for file in files:
+        poll.register(file, select.POLLIN)
+    return dict(poll.poll(100))
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(AttributeError, OSError, ValueError):
+            stream.flush()
+
+
+def _fork(function: Callable[[], None]) -> int:
+    """The child leads a process group, dies with its parent, and never returns into the test."""
+    _flush()
+    parent, code = os.getpid(), 1
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*multi-threaded.*fork", DeprecationWarning)
+            pid = os.fork()
+        if not pid:
+            gc.freeze()  # or the test's garbage would be finalized here too
+            restore_signals()
+            os.setpgid(0, 0)
+            _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+            function()
+            code = 0
+        return pid
+    finally:
+        if os.getpid() != parent:
+            os._exit(code)
+
+
+def _signal(pid: int, number: int) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+def _end(pid: int) -> None:
+    _signal(pid, signal.SIGKILL)
+    _signal(-pid, signal.SIGKILL)
+    with suppress(ChildProcessError):
+        os.waitpid(pid, 0)
+
+
+def _status(task: str | Path) -> bytes:
+    with suppress(OSError), open(f"{task}/status", "rb", 0) as file:
+        return file.read(4096)
+    return b""
+
+
+def _signal_tracees(strace: int, number: int) -> list[int]:
+    """All that the program has started, even a daemon."""
+    pids = filter(str.isdigit, os.listdir("/proc"))
+    found = [int(pid) for pid in pids if b"\nTracerPid:\t%d\n" % strace in _status(f"/proc/{pid}")]
+    for pid in found:
+        _signal(pid, number)
+    return found
+
+
+def _may_write(pid: int) -> bool:
+    """The resource tracker of `multiprocessing` cannot be waited for."""
+    with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb", 0) as file:
+        return b"\nState:\tZ" not in _status(f"/proc/{pid}") and b".resource_tracker" not in file.read(4096)
+    return False
+
+
+def _stop_tracees(strace: int) -> None:
+    """Let the running file calls end. After a kill the trace would not tell whether they had an effect."""
+    for _ in range(200):
+        with suppress(OSError):
+            pids, tracer = _signal_tracees(strace, signal.SIGSTOP), _status(f"/proc/{strace}")
+            tasks = [tracer, *(_status(task) for pid in pids for task in Path(f"/proc/{pid}/task").iterdir())]
+            is_busy = any(b"\nState:\tR" in task or b"\nState:\tD" in task for task in tasks)
+            if not is_busy and tracer == _status(f"/proc/{strace}"):  # which counts its context switches
+                return
+        select.poll().poll(10)
+
+
+def _end_tracees(strace: int, said: BinaryIO) -> None:
+    """strace ends with the last of them, and completes the trace."""
+    for _ in range(300):
+        _signal_tracees(strace, signal.SIGKILL)
+        if _poll(said) and said.read(1 << 16) == b"":
+            return

@@ -1,0 +1,146 @@
+"""How the user's functions are called in a fork, and how their exceptions get back to the test."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import sniffio
+import trio
+
+from shardkv.tools.testkit.check_crashes.side_effects import side_effect_behind
+from shardkv.tools.testkit.world.base.current import NotSimulated
+from shardkv.tools.testkit.world.one_call import exited, is_failure
+from shardkv.tools.testkit.world.sweeps.sweep import Ending
+
+Function = Callable[..., object]
+OUR_FILES = __file__.removesuffix("functions.py")
+NOT_ON_TRIO = ("no running event loop", "no current event loop", "trio.run received unrecognized yield")
+"""What asyncio and Trio say when Trio runs a coroutine of asyncio."""
+noted_errors: list[BaseException] = []
+"""In a forked process, this collects the errors of threads and subtests. They make the run fail even if its function
+returns."""
+
+
+class NeedsAsyncio(BaseException):
+    """A coroutine does not tell its library before it runs. So the call begins on Trio, and after this begins again."""
+
+
+class Misuse(TypeError):
+    """A mistake in the test, whatever is on the disk."""
+
+
+def refusal(text: str) -> NotSimulated:
+    """The error for a test that cannot be judged."""
+    return NotSimulated(f"check_crashes: {text}")
+
+
+def requires(function: Function, position: int, name: str) -> bool:
+    """Whether the function needs an argument there. A decorator may supply some itself, so behind one the name decides."""
+    for wrapped in (False, True):
+        with suppress(ValueError, IndexError):
+            one = list(inspect.signature(function, follow_wrapped=wrapped).parameters.values())[position]
+            if one.kind <= one.POSITIONAL_OR_KEYWORD and one.default is one.empty and (not wrapped or one.name == name):
+                return True
+    return False
+
+
+def call(runner: asyncio.Runner | None, function: Function, *args: object) -> object:
+    """Call one of the user's functions. Without a runner, an async one runs on Trio. `sys.exit(0)` counts as a return."""
+    pid = os.getpid()
+    try:
+        return _call(runner, function, *args)
+    except SystemExit as error:
+        if os.getpid() != pid:  # a fork of the program must really end
+            raise
+        return exited(error)
+
+
+def _call(runner: asyncio.Runner | None, function: Function, *args: object) -> object:
+    result = function(*args)
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise Misuse(f"check_crashes: {function!r} returns a generator, whose code would never run")
+    if not inspect.isawaitable(result):
+        return result
+
+    async def awaited() -> object:
+        return await result
+
+    try:
+        return runner.run(awaited()) if runner else trio.run(awaited)
+    except (RuntimeError, TypeError) as error:
+        if not runner and any(words in str(error) for words in NOT_ON_TRIO):
+            raise NeedsAsyncio from None
+        raise
+
+
+def has_busy_threads() -> bool:
+    """Whether another thread has work left. Executors and Trio keep idle ones."""
+    busy = 0
+    for top in sys._current_frames().values():
+        files = {frame.f_code.co_qualname: frame.f_code.co_filename for frame, _ in traceback.walk_stack(top)}
+        waits = files.get("_worker", "").endswith("futures/thread.py") and "_WorkItem.run" not in files
+        busy += not (waits or "Future.set_result" in files or "WorkerThread._work" in files)
+    return busy > 1
+
+
+def forget_event_loops() -> None:
+    """The test may be async. Its loop and its worker threads do not run in a fork."""
+    core: Any = sys.modules["trio._core"]
+    vars(core._run.GLOBAL_RUN_CONTEXT).clear()
+    core._thread_cache.THREAD_CACHE._idle_workers.clear()
+    asyncio._set_running_loop(None)
+    sniffio.thread_local.name = None
+    sniffio.current_async_library_cvar.set(None)
+    sys.set_asyncgen_hooks(None, None)
+    signal.set_wakeup_fd(-1)
+
+
+class Failure(NamedTuple):
+    """How a fork has failed, in values that JSON has."""
+
+    title: str
+    cause: str
+    stack: str
+    message: str = ""
+    classes: Sequence[str] = ()
+    ends_test: bool = False
+    """It is no verdict on a disk state: a skip, a refusal, or Hypothesis' `assume`."""
+    side_effect: str = ""
+    """How `check_crashes` itself may have caused it."""
+
+    @classmethod
+    def of(cls, error: BaseException) -> Failure:
+        """In the fork."""
+        ending, told = Ending.of(error), traceback.TracebackException.from_exception(error)
+        told.stack[:] = [frame for frame in told.stack if not frame.filename.startswith(OUR_FILES)]
+        classes = [_label(kind) for kind in type(error).__mro__]
+        ends_test = isinstance(error, NotSimulated | Misuse) or not is_failure(error)
+        stack = "".join(told.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
+        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, side_effect_behind(error))
+
+    def error(self) -> BaseException:
+        """In the test: an exception of the same class, or of the nearest base class that a message is enough for."""
+        kinds = [BaseException]
+        for kind in kinds:
+            kinds += type.__subclasses__(kind)
+        known = {_label(kind): kind for kind in kinds if kind not in (Misuse, SystemExit, BaseException)}
+        error: BaseException = RuntimeError(self.title)
+        for label in self.classes:
+            with suppress(Exception):  # tidy: only the fork has imported the class, or it takes other arguments
+                error = known[label](self.message)
+                break
+        if self.stack:
+            error.add_note(self.stack.rstrip())
+        return error
+
+
+def _label(kind: type) -> str:
+    return f"{kind.__qualname__} {id(kind)}"  # a class has the same id in a fork

@@ -1,0 +1,342 @@
+"""This module injects one fault, SIGINT or a full disk, into one run of the program under test. The program runs in a
+forked process, and the fault happens at a chosen system call or buffered write on a file in the tested folder."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import errno
+import json
+import mmap
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.check_crashes.buffered import ANNOUNCEMENT, BufferedWrites, WritePoint
+from shardkv.tools.testkit.check_crashes.folder import is_in
+from shardkv.tools.testkit.check_crashes.functions import Misuse, noted_errors
+from shardkv.tools.testkit.check_crashes.seccomp import Request, install_filter, receive
+from shardkv.tools.testkit.world.base.current import NotSimulated
+from shardkv.tools.testkit.world.base.own_code import TOOLS
+from shardkv.tools.testkit.world.sweeps.sweep import Ending
+
+NO_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
+NOT_JOINED = "the exit during a thread's work: this Python does not wait for a thread whose join() was interrupted"
+_ON_DESCRIPTORS = {"close": "close", "fsync": "fsync", "fdatasync": "fsync", "ftruncate": "truncate"}
+_ON_DESCRIPTORS |= {"fallocate": "allocate"}
+_ON_PATHS = {
+    **dict.fromkeys(("open", "creat"), ("open", None, 0)),
+    **dict.fromkeys(("openat", "openat2"), ("open", 0, 1)),
+    "mkdir": ("mkdir", None, 0),
+    "mkdirat": ("mkdir", 0, 1),
+    "truncate": ("truncate", None, 0),
+    "rename": ("rename to", None, 1),
+    "renameat": ("rename to", 2, 3),
+    "renameat2": ("rename to", 2, 3),
+    "unlink": ("remove", None, 0),
+    "rmdir": ("remove", None, 0),
+    "unlinkat": ("remove", 0, 1),
+    "link": ("link", None, 1),
+    "linkat": ("link", 2, 3),
+    "symlink": ("link", None, 1),
+    "symlinkat": ("link", 1, 2),
+}
+"""This describes each system call that takes a path: its name in reports, and the positions of the directory descriptor (or
+None) and of the path among its arguments."""
+_AT_FDCWD = -100
+_ARMED, _STRUCK = 0, 1
+
+
+class FileCall(NamedTuple):
+    """This describes one system call that the program under test has made on a file in the tested folder.
+
+    `needs_space` is true if a full disk can make the call fail. `position` is the length that the recorded trace of system
+    calls had at that moment; it locates the call in the trace.
+    """
+
+    verb: str
+    path: str
+    needs_space: bool
+    size_bytes: int
+    thread: int
+    position: int
+    point: WritePoint | None = None
+    """Set for a buffered write, which is no system call."""
+
+    def __str__(self) -> str:
+        path = self.path if self.path.isprintable() else repr(self.path)
+        return f"{self.verb} {path} ({self.size_bytes} bytes)" if self.size_bytes > 1 else f"{self.verb} {path}"
+
+
+class Fault(NamedTuple):
+    """This describes one fault to inject into the program under test, at one of its system calls on files. `kind` is
+    "interrupt" (SIGINT, as from Ctrl-C) or "disk-full". `number` selects the file call at which it happens, counted from 0
+    among the calls that this kind of fault can affect."""
+
+    kind: str
+    number: int
+    is_short: bool = False
+    """If this is true, the chosen write stores only the first half of its bytes."""
+    fails: str = ""
+    """This says which calls fail with ENOSPC: one ("once"), all later ones too ("from then on"), or none (""). After a
+    short write, "once" means the next write to the same file."""
+    point: WritePoint | None = None
+    """The buffered write at which an interrupt strikes. `number` is then unused."""
+
+    def describe(self, call: FileCall) -> str:
+        """Return a line for the report that says what this fault did to `call`."""
+        if self.point:
+            return f"interrupt: SIGINT arrives {self.point.moment} {call}"
+        if self.kind == "interrupt":
+            return f"interrupt: SIGINT arrives during {call}"
+        if not self.is_short:
+            return f"disk-full: {call} fails with ENOSPC, {'once' if self.fails == 'once' else 'as do all later calls'}"
+        then = {"": "", "once": ", and the next write fails once", "from then on": ", and all later calls fail"}
+        return f"disk-full: {call} stores only {call.size_bytes // 2}{then[self.fails]}"
+
+
+def calls_for(kind: str, calls: list[FileCall]) -> list[FileCall]:
+    """Return the calls that this kind of fault can affect: all for "interrupt", and those that need disk space for
+    "disk-full"."""
+    return [call for call in calls if kind == "interrupt" or call.needs_space]
+
+
+class Injector:
+    """An injector intercepts the file calls of one run of the program under test, and injects `fault` at one of them.
+
+    The same object is used on both sides of a fork. The forked process calls `connect` and `run`, and the test's process
+    calls `serve` for each intercepted call. Without a fault, the injector only lists the calls in `folder`, and with
+    `lists_writes` the points at buffered writes too.
+    """
+
+    def __init__(self, folder: Path, fault: Fault | None = None, *, lists_writes: bool = False) -> None:
+        self.fault, self._folder = fault, str(folder)
+        self.calls: list[FileCall] = []
+        self.write_points: list[WritePoint] = []
+        self.is_exiting = False
+        """In the fork: whether the fault ends the program, so that its `atexit` handlers are due."""
+        self._lists_writes = lists_writes
+        self._writes: BufferedWrites | None = None
+        self.struck: FileCall | None = None
+        self.gaps: set[str] = set()
+        self._count, self._listener, self._fails_next = 0, -1, ""
+
+    def open(self, stack: ExitStack) -> None:
+        """Create the shared memory and the socket pair that connect the test with its forked process. Call this before the
+        fork; `stack` closes them."""
+        self._flags = stack.enter_context(mmap.mmap(-1, 2))
+        self._ours, self._theirs = map(stack.enter_context, socket.socketpair())
+        self._stack = stack
+
+    # --- in the fork -----------------------------------------------------------------------------------------------------
+
+    def connect(self, marks: int) -> None:
+        """In the forked process, which runs the program under test, make every later system call on files wait until the
+        test's process lets it proceed or injects a fault, and let SIGINT act as in a normal program. This is called before
+        the user's `setup` function, so that the calls of threads and child processes which `setup` starts are intercepted
+        too. Buffered writes are announced on the descriptor `marks`."""
+        socket.send_fds(self._theirs, [b"!"], [listener := install_filter()])
+        os.close(listener)
+        handler = signal.getsignal(signal.SIGINT)
+        package = str(getattr(getattr(handler, "func", handler), "__module__", "")).partition(".")[0]
+        if handler in (signal.SIG_IGN, None) or package in (*TOOLS, "asyncio"):  # the test's, and not the program's
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+        point = self.fault.point if self.fault else None
+        if point or self._lists_writes:  # in other runs, a signal could find the hooks in place
+            self._writes = BufferedWrites(self._folder, marks, point)
+
+    def bounds(self) -> list[str]:
+        """In the forked process, after `run`, say which buffered writes got no point."""
+        return self._writes.remarks() if self._writes else []
+
+    def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
+        """In the forked process, call `function`, the code under test, and allow this injector's fault (SIGINT or a full
+        disk) to happen during the call. `runner` is the program's asyncio runner, if it has one.
+
+        Return the text of the exception that the fault made it raise ("" if none), and descriptions, for the test's
+        summary, of what could not be tested about the program's exit.
+        """
+        pid, raised, gaps = os.getpid(), "", list[str]()
+        try:
+            try:
+                self._flags[_ARMED] = True
+                if self._writes:
+                    self._writes.is_armed = True
+                function()
+            finally:
+                if os.getpid() == pid:  # a fork of the program may also leave through here
+                    self._flags[_ARMED] = self._flags[_STRUCK]
+                    signal.signal(signal.SIGINT, lambda *_: None)  # the signal for another thread's call may be late
+        except BaseException as error:  # tidy: a program may answer a fault with any exception
+            if not self._flags[_STRUCK] or os.getpid() != pid or isinstance(error, NotSimulated | Misuse):
+                raise
+            raised = Ending.of(error).error
+        if self.fault and self._flags[_STRUCK]:
+            if raised or self.fault.kind == "interrupt":
+                gaps, self.is_exiting = _end_as_python_does(runner), True
+            noted_errors.clear()
+        return raised, gaps
+
+    # --- in the test -----------------------------------------------------------------------------------------------------
+
+    def fileno(self) -> int:
+        """Return the file descriptor that becomes readable when the program under test waits in an intercepted system call,
+        which `serve` must then answer."""
+        return self._ours.fileno() if self._listener < 0 else self._listener
+
+    def serve(self, pid: int, position: int) -> None:
+        """In the test's process, answer one intercepted system call of the program under test: let it proceed, or inject
+        the fault. `pid` is the leader of the program's process group, and `position` is the present length of the recorded
+        trace of the program's system calls, by which the call is found in that trace later."""
+        if self._listener < 0:
+            (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]
+            self._stack.callback(os.close, self._listener)
+        elif request := receive(self._listener):
+            call = None
+            with suppress(OSError, OverflowError, struct.error):  # a bad descriptor or address; the kernel reports it
+                call = self._describe(request, position) if self._flags[_ARMED] else None
+            request.answer(self._decide(request, call, pid) if call else None)
+
+    def _describe(self, request: Request, position: int) -> FileCall | None:
+        name, arguments, size_bytes = request.name, request.arguments, 0
+        if name in _ON_PATHS:
+            verb, path = _ON_PATHS[name][0], _path(request)
+            flags = _open_flags(request) if verb == "open" else 0
+            is_new = not os.path.lexists(path) and os.path.isdir(os.path.dirname(path))  # noqa: PTH112, PTH120
+            if (flags & os.O_CREAT and is_new) or flags & os.O_TMPFILE == os.O_TMPFILE:
+                verb = "create"
+            needs_space = verb == "create" or (verb in ("mkdir", "link") and is_new)
+            is_inside = is_in(self._folder, path) and not (path == self._folder and verb == "mkdir")
+        else:
+            verb, path = _ON_DESCRIPTORS.get(name, "write"), os.readlink(f"/proc/{request.thread}/fd/{arguments[0]}")
+            if name == "write" and path == os.devnull:
+                return _announced_write(request, position)
+            if (is_inside := is_in(self._folder, path)) and verb == "write":
+                size_bytes = sum(size for _, size in _buffers(request))
+            needs_space = verb in ("fsync", "allocate") or size_bytes > 0
+        if not is_inside:
+            return None
+        return FileCall(verb, os.path.relpath(path, self._folder), needs_space, size_bytes, request.thread, position)
+
+    def _decide(self, request: Request, call: FileCall, pid: int) -> int | None:
+        """Record an intercepted system call on a file, and inject the fault if this is the call chosen for it. `request` is
+        the blocked call, `call` describes it, and `pid` is the program's process group, which an interrupt is sent to.
+        Return the result that the program shall see (a byte count or a negative errno), or None to let the kernel carry out
+        the call."""
+        if call.point:
+            self.write_points.append(call.point)
+            if self.fault and not self.struck:  # a run with a fault announces only the chosen point
+                self.struck, self._flags[_STRUCK] = call, True
+                _interrupt(request, pid)
+            return None
+        self.calls.append(call)
+        if not (fault := self.fault) or fault.point or not calls_for(fault.kind, [call]):
+            return None
+        if self.struck:
+            if call.verb == "write" and call.path == self._fails_next:
+                self._fails_next = ""
+                return -errno.ENOSPC
+            return -errno.ENOSPC if fault.fails == "from then on" else None
+        self._count += 1
+        if self._count - 1 != fault.number or (fault.is_short and call.size_bytes < 2):
+            return None
+        result = None if fault.kind == "interrupt" else -errno.ENOSPC
+        if fault.is_short:
+            try:
+                result = _write_a_part(request, call.size_bytes // 2)
+            except OSError as error:
+                is_forbidden = error.errno in (errno.EPERM, errno.ENOSYS)
+                self.gaps.add(NO_SHORT_WRITES if is_forbidden else f"a short write, which failed: {error.strerror}")
+                return None
+            self._fails_next = call.path if fault.fails == "once" else ""
+        self.struck, self._flags[_STRUCK] = call, True
+        if fault.kind == "interrupt":
+            _interrupt(request, pid)
+        return result
+
+
+def _announced_write(request: Request, position: int) -> FileCall | None:
+    """Return the buffered write that an intercepted write to /dev/null announces, if it does."""
+    _, address, size_bytes, *_ = request.arguments
+    if request.memory(address, min(size_bytes, len(ANNOUNCEMENT))) != ANNOUNCEMENT:
+        return None
+    path, fields = json.loads(request.memory(address, size_bytes).removeprefix(ANNOUNCEMENT))
+    point = WritePoint(*fields)
+    return FileCall(f"buffered write {point.turn} to", path, False, 0, request.thread, position, point)
+
+
+def _path(request: Request) -> str:
+    """Return the real, absolute path that an intercepted system call refers to. Only `open` and `truncate` follow a
+    symbolic link at the end of the path."""
+    verb, directory, path_argument = _ON_PATHS[request.name]
+    base, thread = _AT_FDCWD if directory is None else ctypes.c_int(request.arguments[directory]).value, request.thread
+    text = os.fsdecode(request.memory(request.arguments[path_argument], 4096).partition(b"\0")[0])
+    path = Path(f"/proc/{thread}/cwd" if base == _AT_FDCWD else f"/proc/{thread}/fd/{base}", text)
+    if path.is_relative_to("/proc/self"):
+        path = Path(f"/proc/{thread}", path.relative_to("/proc/self"))
+    if verb in ("open", "truncate"):
+        return os.path.realpath(path)
+    return os.path.normpath(Path(os.path.realpath(path.parent), path.name))
+
+
+def _open_flags(request: Request) -> int:
+    if request.name == "openat2":
+        return int(struct.unpack("Q", request.memory(request.arguments[2], 8))[0])
+    return os.O_CREAT if request.name == "creat" else request.arguments[1 if request.name == "open" else 2]
+
+
+def _buffers(request: Request) -> list[tuple[int, int]]:
+    """Return the address and size of each buffer that an intercepted write wants to store, in the memory of the calling
+    process."""
+    _, address, count, *_ = request.arguments
+    if "v" not in request.name:
+        return [(address, count)]
+    return list(struct.iter_unpack("QQ", request.memory(address, 16 * min(count, 1024))))
+
+
+def _write_a_part(request: Request, size_bytes: int) -> int:
+    data = b"".join(request.memory(*buffer) for buffer in _buffers(request))[:size_bytes]
+    offset = ctypes.c_long(request.arguments[3]).value if request.name.startswith("p") else -1
+    descriptor = request.duplicate()
+    try:
+        if request.name == "pwritev2" and request.arguments[5]:  # some builds of Python have no pwritev2
+            return os.pwritev(descriptor, [data], offset, request.arguments[5])
+        return os.write(descriptor, data) if offset == -1 else os.pwrite(descriptor, data, offset)
+    finally:
+        os.close(descriptor)
+
+
+def _interrupt(request: Request, pid: int) -> None:
+    """Send SIGINT to the whole process group `pid`, as Ctrl-C in a terminal does, while the system call `request` waits."""
+    with suppress(OSError, IndexError):
+        os.killpg(pid, signal.SIGINT)
+        # The signal wakes the caller. If the answer comes before it sleeps again, some kernels abort the call with EINTR.
+        for _ in range(10_000):
+            if request.status("State") != "R":
+                break
+            os.sched_yield()
+
+
+def _end_as_python_does(runner: asyncio.Runner | None) -> list[str]:
+    """Do what Python does when a program exits: close the event loop, shut executors down and join non-daemon threads.
+    `runner` is the asyncio runner of the program under test, if it has one. Return remarks for the test's summary on what
+    could not be tested: there is one if Python did not wait for a thread."""
+    if runner:
+        runner.close()
+    internals: Any = threading
+    internals._shutdown()
+    left = [
+        thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.current_thread()
+    ]
+    while any(thread.ident in sys._current_frames() for thread in left):
+        select.poll().poll(5)
+    return [NOT_JOINED] if left else []

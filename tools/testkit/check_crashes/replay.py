@@ -1,0 +1,276 @@
+"""Plays a recording into the disk of `testkit.world`, which lists the states of each point. No I/O.
+
+A copy of the disk for each point would need memory by the square of the calls. So the recording is played again instead.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator
+from copy import copy
+from random import Random
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.check_crashes.folder import Entry, Tree
+from shardkv.tools.testkit.check_crashes.watcher import ACKNOWLEDGED, READY, Watcher
+from shardkv.tools.testkit.powercut import disk as tape
+from shardkv.tools.testkit.powercut.rules import ONE_SIDED, TOO_MUCH
+from shardkv.tools.testkit.world.disk.call_log import CallLog
+from shardkv.tools.testkit.world.disk.model import (
+    PAGE_BYTES,
+    SWEPT_VERSIONS,
+    Change,
+    Directory,
+    File,
+    Link,
+    Names,
+    Node,
+)
+from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates, Unsynced
+
+CHANGES = (tape.Write, tape.Resize, tape.Names, tape.Chmod)
+
+
+class Owed(NamedTuple):
+    """Whether the action had returned, and how many values it had acknowledged."""
+
+    returned: bool = False
+    acknowledged: int = 0
+
+
+def points(watcher: Watcher) -> list[int]:
+    """The numbers of the steps before which the power is cut. The end comes first; then the source lines take turns."""
+    steps = watcher.steps
+    first = steps.index(next(step for step in steps if step.action == tape.Mark(READY))) + 1
+    cuts = [at for at in range(first, len(steps)) if _ends_states(steps[at]) or _changes(steps[at])]
+    Random(0).shuffle(cuts)
+    seen, turn = Counter[tuple[str, type]](), {}
+    for at in cuts:
+        seen[place := (watcher.lines[steps[at].call], type(steps[at].action))] += 1
+        turn[at] = seen[place]
+    return [len(steps), *sorted(cuts, key=turn.__getitem__)]
+
+
+def _changes(step: tape.Step) -> bool:
+    return step.moment is tape.BEGIN and isinstance(step.action, CHANGES)
+
+
+def _ends_states(step: tape.Step) -> bool:
+    """A change only adds states. So it is enough to list all before a sync ends, and before a promise."""
+    if step.moment is tape.BEGIN:
+        return isinstance(step.action, tape.Mark)
+    return isinstance(step.action, tape.Sync) or (isinstance(step.action, tape.Write) and step.action.synced)
+
+
+class Replay:
+    """The disk after the first `cut` steps. It adds to `gaps` what it leaves out."""
+
+    def __init__(self, watcher: Watcher, owed: Owed, gaps: set[str]) -> None:
+        self.watcher, self.owed, self.cut, self._gaps = watcher, owed, 0, gaps
+        self.has_changed = self._is_ready = False
+        self.written: set[int] = set()
+        """The inodes of the files that were written since `READY`."""
+        self._names, self._log = Names(), CallLog()
+        self._nodes: dict[int | None, Node] = {tape.ROOT: self._names.root}
+        self._paths: dict[int | None, str] = {tape.ROOT: "."}
+        self._when: dict[tuple[int, tape.Moment], int] = {}
+        self._name_calls: dict[int, int] = {}
+        self._since_sync: dict[File, list[tape.Step]] = {}
+        self._modes: dict[Node, int | None] = {}
+        self._remarks: list[str] = []
+        self._half: list[tuple[int, str, int | None]] = []
+
+    def to(self, cut: int) -> Replay:
+        """Only forwards."""
+        for step in self.watcher.steps[self.cut : cut]:
+            self._take(step)
+        self.cut, self._unsynced = cut, Unsynced(self._names)
+        return self
+
+    def _take(self, step: tape.Step) -> None:
+        begins, action = step.moment is tape.BEGIN, step.action
+        self._when.setdefault((step.call, step.moment), len(self._when))
+        if self._is_ready and begins and not isinstance(action, tape.Sync | tape.Chmod):
+            self.has_changed |= _changes(step)
+            self._gaps.update([ONE_SIDED] if self._names.unsynced_targets else [])
+        match action:
+            case tape.New(node, True, _, mode) if begins:
+                self._nodes[node] = Directory()
+                self._modes[self._nodes[node]] = mode
+            case tape.New(node, _, target, mode) if begins:
+                self._paths[node] = "a file without a name"
+                self._nodes[node] = Link(target) if target else File(most_versions=SWEPT_VERSIONS)
+                self._modes[self._nodes[node]] = mode
+            case tape.Chmod(node, mode) if begins:
+                self._say(step, f"chmod {self._paths[node]} ({mode:o})")
+                self._modes[self._nodes[node]] = mode
+            case tape.Write() | tape.Resize() if begins or _ends_states(step):
+                self._change(step, action)
+            case tape.Names() if begins:
+                self._name(step, action)
+            case tape.Sync(node) if not begins:
+                began = self._when[step.call, tape.BEGIN]
+                self._say(step, f"fsync {self._paths[node]}")
+                self._sync(self._nodes[node], lambda call: self._when.get((call, tape.END), began) < began)
+            case tape.Mark(text) if begins and text == READY:
+                for file in list(self._since_sync):
+                    self._sync(file, lambda _: True)
+                self._names.sync_all()
+                self._log, self._is_ready, self.written = CallLog(), True, set()
+            case tape.Mark(text) if begins and text[0] == ACKNOWLEDGED:
+                self._say(step, f"acknowledge {text[1:41]}")
+                self.owed = Owed(self.owed.returned, self.owed.acknowledged + 1)
+            case tape.Mark() if begins:
+                self._log.add("return", None)
+                self.owed = Owed(True, self.owed.acknowledged)
+
+    def _say(self, step: tape.Step, text: str) -> None:
+        self._log.add(text if text.isprintable() else repr(text), self.watcher.lines.get(step.call))
+
+    def remark(self, text: str) -> None:
+        """Insert a line of text into the report's list of file calls, at the present position. It is shown even if many
+        calls follow."""
+        self._remarks += [*self._log.lines(), f"      {text}"]
+        self._log = CallLog()
+
+    def calls(self) -> list[str]:
+        """Return the report's lines for the file calls that have been replayed so far."""
+        return [*self._remarks, *self._log.lines()]
+
+    def _change(self, step: tape.Step, action: tape.Write | tape.Resize) -> None:
+        file, path = self._nodes[action.file], self._paths[action.file]
+        assert isinstance(file, File)
+        if isinstance(action, tape.Write) and step.moment is tape.BEGIN:
+            self._say(step, f"write {path}")
+            self._log.wrote(file, action.offset, action.data)
+            self.written.add(id(file))
+        elif isinstance(action, tape.Resize) and action.size_bytes != file.size_bytes:
+            self._say(step, f"truncate {path}")
+            self._log.resizes(file, action.size_bytes)
+        self._apply(file, [step])
+
+    def _apply(self, file: File, steps: list[tape.Step]) -> None:
+        self._since_sync.setdefault(file, []).extend(steps)
+        for step in steps:
+            if isinstance(step.action, tape.Resize):
+                file.resize(step.action.size_bytes)
+            elif isinstance(step.action, tape.Write) and step.action.data:
+                file.write(step.action.offset, step.action.data, synced=step.moment is tape.END)
+
+    def _name(self, step: tape.Step, action: tape.Names) -> None:
+        named = [*((action.directory, name, node) for name, node in action.names), *self._half]
+        self._half = named if action.other is not None and not self._half else []
+        if self._half:  # a rename between directories comes as two steps
+            return
+        paths, changes = [], []
+        for where, name, node in named:
+            directory = self._nodes[where]
+            assert isinstance(directory, Directory)
+            changes.append(Change(directory, name, self._nodes.get(node)))
+            paths.append(os.path.normpath(f"{self._paths[where]}/{name}"))
+        self._paths[node] = paths[-1]
+        self._names.change(*changes)
+        self._name_calls[self._names.count] = step.call
+        self._say(step, f"{'rename' if len(paths) > 1 else 'create' if node else 'remove'} {' -> '.join(paths)}")
+        self._log.named(self._names.count)
+
+    def _sync(self, node: Node, covers: Callable[[int], bool]) -> None:
+        """A sync does not cover what another thread did while it ran."""
+        if isinstance(node, Directory):
+            self._names.sync(node, but={one for one in node.pending if not covers(self._name_calls[one])})
+        elif isinstance(node, File):
+            steps = self._since_sync.get(node, [])
+            if late := [step for step in steps if not covers(step.call)]:
+                older, sizes = node.unsynced()
+                node.pages.update({number: versions[0] for number, versions in older.items()})
+                node.size_bytes = sizes[0]
+                self._apply(node, [step for step in steps if covers(step.call)])
+            else:
+                self._log.synced(node)
+            node.sync()
+            steps.clear()
+            self._apply(node, late)
+
+    def states(self) -> Iterator[Any]:
+        """Those of this point, always in the same order. None is the one in which nothing is lost."""
+        if self.cut < len(self.watcher.steps) and not _ends_states(self.watcher.steps[self.cut]):
+            yield None
+            return
+        states = DiskStates(self._unsynced, Random(0))
+        yield from (state for _, state in states)
+        self._gaps.update([] if states.exact else [TOO_MUCH])
+
+    def tree(self, state: DiskState | None = None) -> Tree:
+        """What this state leaves."""
+        files = self._unsynced.left(state) if state else {}
+        names = {node: dict(node.durable) for node in self._unsynced.nodes if isinstance(node, Directory)}
+        for at, changes in enumerate(self._unsynced.calls):
+            for change in () if state and at in state.lost else changes:
+                change.apply(names.get(change.directory, {}))
+        tree, nodes = {}, sorted(names[self._names.root].items())
+        for path, node in nodes:
+            content: bytes | str | None = None
+            if isinstance(node, Directory):
+                nodes += [(f"{path}/{name}", inner) for name, inner in sorted(names[node].items())]
+            elif isinstance(node, Link):
+                content = node.target
+            else:
+                size_bytes, pages = files.get(node, (node.size_bytes, {}))
+                pages, count = node.pages | pages, -(-size_bytes // PAGE_BYTES)
+                content = b"".join(pages.get(at, b"").ljust(PAGE_BYTES, b"\0") for at in range(count))[:size_bytes]
+            tree[path] = Entry(content, id(node), self._modes[node])
+        return tree
+
+    def explain(self, state: DiskState | None) -> tuple[int, list[str]]:
+        """How many calls this state has lost, and the calls until the cut, for people."""
+        left = self._unsynced.left(state) if state else {}
+        was = {file: copy(file) for file in left}
+        for file, (size_bytes, pages) in left.items():
+            file.size_bytes, file.pages = size_bytes, file.pages | pages
+        self._log.judge({call for at, call in enumerate(self._names.pending) if state and at in state.lost}, was)
+        for file, old in was.items():
+            file.size_bytes, file.pages = old.size_bytes, old.pages
+        return self._log.lost, [*self.calls(), "      -- power cut --"]
+
+
+class KillReplay(Replay):
+    """This replays a recording to build the files as a kill leaves them: no finished call is lost, but the next write may
+    be partial. A *state* is the number of bytes of that write that were stored, or None."""
+
+    def __init__(self, watcher: Watcher, owed: Owed, gaps: set[str]) -> None:
+        super().__init__(watcher, owed, set())  # the limits of the disk model do not matter here
+
+    def _next_write(self) -> tape.Write | None:
+        for step in self.watcher.steps[self.cut : self.cut + 1]:
+            if step.moment is tape.BEGIN and isinstance(step.action, tape.Write):
+                return step.action
+        return None
+
+    def states(self) -> Iterator[int | None]:
+        """Yield each state that a kill can leave at this point: None, and then each length to which the next write can be
+        cut. The kernel copies a write page by page, and checks for a kill between the pages."""
+        yield None
+        if write := self._next_write():
+            yield from range(PAGE_BYTES - write.offset % PAGE_BYTES, len(write.data), PAGE_BYTES)
+
+    def tree(self, state: Any = None) -> Tree:
+        """What this state leaves."""
+        tree = super().tree()
+        if state and (write := self._next_write()):
+            for path, (old, inode, mode, _) in tree.items():
+                if inode == id(self._nodes[write.file]) and isinstance(old, bytes):
+                    head = old[: write.offset].ljust(write.offset, b"\0")
+                    tree[path] = Entry(head + write.data[:state] + old[write.offset + state :], inode, mode)
+        return tree
+
+    def explain(self, state: Any) -> tuple[int, list[str]]:
+        """Describe the state that a kill has left, for the report. Return 1 if it cuts a write short and otherwise 0, and
+        the lines for the file calls up to the kill."""
+        if not (state and (write := self._next_write())):
+            return 0, [*self.calls(), "      -- kill --"]
+        path, line = self._paths[write.file], self.watcher.lines.get(self.watcher.steps[self.cut].call)
+        text = (
+            f"write {path if path.isprintable() else repr(path)} ({state} of {len(write.data)} bytes at {write.offset})"
+        )
+        return 1, [*self.calls(), f"TORN  {text}  {line or ''}".rstrip(), "      -- kill --"]

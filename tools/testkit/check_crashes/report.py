@@ -1,0 +1,75 @@
+"""This module runs the sweeps of one call of `check_crashes` with a folder, and writes their summary and the report of
+failures."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+from shardkv.tools.testkit.check_crashes.folder import write_tree
+from shardkv.tools.testkit.check_crashes.sweeps import FaultSweep, InterruptSweep, KillSweep, PowerCutSweep, Sweep
+from shardkv.tools.testkit.check_crashes.trial import Trial
+from shardkv.tools.testkit.world.base.current import playing
+from shardkv.tools.testkit.world.one_call import SHOWN, keep_only
+
+KINDS: dict[str, tuple[type[Sweep], str]] = {
+    "crash": (PowerCutSweep, "a power cut"),
+    "kill": (KillSweep, "a kill"),
+    "interrupt": (InterruptSweep, "an interrupt (Ctrl-C)"),
+    "disk-full": (FaultSweep, "a full disk"),
+}
+"""This gives, for each kind of fault, the class that searches for failures with it, and the words by which a report names
+it."""
+
+
+def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
+    """Run one crash test on real files: try each of the `kinds` of fault ("crash" for a power cut, "kill", "interrupt" or
+    "disk-full") at many points of the user's program.
+
+    `trial` holds the user's functions: the action to test, and the check that verifies the files after a fault. Return a
+    summary of what was tried if the check always passes. Otherwise raise `AssertionError` with a report of the failures.
+    """
+    __tracebackhide__ = True
+    action = trial.record_action(kinds)
+    sweeps = {kind: KINDS[kind][0](trial, kind) for kind in kinds}
+    for sweep in sweeps.values():
+        sweep.run(action)
+    failed = [sweep for sweep in sweeps.values() if sweep.failures]
+    remarks = trial.remarks(has_failed=bool(failed))
+    lines = [("" if kinds == ("crash",) else f"{kind}: ") + sweep.summary(remarks) for kind, sweep in sweeps.items()]
+    summary = "\n".join(lines)
+    playing.summaries.append((summary, not failed and all(sweep.is_whole for sweep in sweeps.values())))
+    if not failed:
+        return summary
+    lines = []
+    for sweep in failed:
+        lines += _explain(trial, sweep)
+        if sweep.kind == "crash":
+            kill = sweeps.get("kill") or KillSweep(trial, "kill")
+            try:
+                if "kill" not in sweeps:
+                    kill.run(action)
+                lines += [_about_a_kill(kill), ""]
+            except Exception as error:  # noqa: BLE001  # tidy: the advice must not replace the verdict
+                lines += [f'A kill could not be tried ({type(error).__name__}). To see why, pass kinds="kill".', ""]
+    raise AssertionError("\n".join([*lines, summary])) from failed[0].causes()[0].failure.error()
+
+
+def _explain(trial: Trial, sweep: Sweep) -> list[str]:
+    causes, lines = sweep.causes(), []
+    for failed in causes[:SHOWN]:
+        keep_only(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
+        write_tree(Path(copy, "folder"), failed.tree, *trial.real)
+        lines += [failed.failure.title, *(f"  {line}" for line in failed.calls)]
+        lines += [f"  a copy of that folder: {copy}/folder", ""]
+    lines[0] = f"the check fails after {KINDS[sweep.kind][1]}: {lines[0]}"
+    return [*lines, *(f"also: {failed.failure.title}" for failed in causes[SHOWN:])]
+
+
+def _about_a_kill(kill: Sweep) -> str:
+    if kill.failures:
+        title = kill.causes()[0].failure.title
+        return f'The program does not survive a kill either ({title}). Fix that first; kinds="kill" tests only that.'
+    return (
+        f'The program survives a kill ({kill.summary([])}). If it promises no more, test only that with kinds="kill".'
+    )

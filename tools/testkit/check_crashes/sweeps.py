@@ -1,0 +1,390 @@
+"""This module has the sweeps of `check_crashes`. A sweep tries one kind of fault at many points of the user's action, and
+runs the user's check on the files that each fault leaves.
+
+Each sweep may try `runs` states of the files, and as many again for faults during the program's recovery.
+"""
+
+from __future__ import annotations
+
+import random
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
+from shardkv.tools.testkit.check_crashes.forks import HANGS
+from shardkv.tools.testkit.check_crashes.functions import Failure, refusal
+from shardkv.tools.testkit.check_crashes.injector import Fault, FileCall, Injector, calls_for
+from shardkv.tools.testkit.check_crashes.replay import KillReplay, Owed, Replay, points
+from shardkv.tools.testkit.check_crashes.side_effects import KILLED
+from shardkv.tools.testkit.check_crashes.trial import Run, State, Trial
+from shardkv.tools.testkit.world.sweeps.sweep import AFTER_A_FAILURE
+
+RUNS_PER_RECOVERY = 10
+SWALLOWED = (
+    "The action raised nothing, so `returned` is true. If the program returns its errors, raise them in the action, "
+    "or use `acknowledge`."
+)
+DIFFERS = "some calls, because the file calls differ from run to run"
+ESCAPES_AT_EXIT = "an atexit handler changed something outside of the folder, which is not undone"
+
+
+class FailedState(NamedTuple):
+    """This describes one state of the files in which the user's check fails: the failure, the file calls that led to it,
+    and the files (`tree`). Among failures with the same cause, the report shows the one with the smallest `size`.
+
+    The check is the user's function that verifies the program's files after a fault. `size` is a sort key that puts simpler
+    failures first: those that lose less, and then the earlier ones.
+    """
+
+    size: tuple[int, int]
+    failure: Failure
+    calls: list[str]
+    tree: Tree
+
+
+class Sweep(ABC):
+    """A sweep tries one kind of fault at many points of the user's program, and collects the failures of the user's check.
+    Subclasses say how the faults are produced.
+
+    The check is the user's function that verifies the program's files after a fault. `trial` holds the user's functions and
+    runs them, and `kind` names the kind of fault, such as "kill".
+    """
+
+    unit = "disk state"
+
+    def __init__(self, trial: Trial, kind: str) -> None:
+        self.trial, self.kind = trial, kind
+        self.failures = Counter[str]()
+        self._smallest: dict[str, FailedState] = {}
+        self._count, self._gaps, self._is_sample, self._has_threads = 0, set[str](), False, False
+        self._seen, self._remarks = set[bytes](), set[str]()
+        self._recoveries = 0
+        """How many recoveries got a second fault."""
+        self._passed: list[Callable[[], tuple[State, list[str]]]] = []
+        """These are the states that have passed the check, from which a recovery can be run with a second fault. Each
+        function builds one state, and returns it with the file calls that led to it."""
+
+    @abstractmethod
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        """Try at most `runs` faults at different points of `run`, one recorded execution of the program under test, and
+        note each fault after which the user's check of the files fails.
+
+        `run` may be an execution of the user's recovery function after a first fault. `earlier` then has the report's lines
+        for what happened before the recovery; otherwise it is empty.
+        """
+
+    def run(self, action: Run) -> None:
+        """Try this sweep's kind of fault at many points of `action`, the recorded execution of the user's function under
+        test, and note the failures of the user's check of the files.
+
+        If nothing fails and the user has given a recovery function, run that function on a sample of the resulting states
+        of the files, and try a second fault during each recovery.
+        """
+        __tracebackhide__ = True
+        trial = self.trial
+        self._gaps |= action.gaps
+        self._has_threads = action.has_threads
+        self._sweep(action, trial.runs, [])
+        if not trial.recover or self.failures:
+            return
+        first, *others = range(len(self._passed))
+        chosen = [first, *sorted(random.Random(0).sample(others, min(len(others), trial.runs // RUNS_PER_RECOVERY)))]
+        self._sweep_recoveries(chosen, trial.runs)
+
+    def _sweep_recoveries(self, chosen: Sequence[int], runs: int) -> None:
+        """Share `runs` faults among the recoveries from the `chosen` states of `_passed`."""
+        __tracebackhide__ = True
+        until = self._count + runs
+        for done, at in enumerate(chosen):
+            if self.failures:
+                break
+            state, calls = self._passed[at]()
+            recovery = self.trial.record_recovery(state, [self.kind])
+            self._has_threads |= recovery.has_threads
+            self._sweep(recovery, (until - self._count) // (len(chosen) - done), [*calls, "then, in the recovery:"])
+            self._recoveries += 1
+        self._is_sample |= self._recoveries < len(self._passed)
+
+    def _note(self, failed: FailedState) -> None:
+        self.failures[cause := failed.failure.cause] += 1
+        self._smallest[cause] = min(self._smallest.get(cause, failed), failed, key=lambda candidate: candidate.size)
+
+    def causes(self) -> list[FailedState]:
+        """Return the failures of the user's check that this sweep has found, one for each distinct cause. Each is the
+        simplest failure with its cause, and the simplest of all comes first."""
+        return sorted(self._smallest.values(), key=lambda failed: failed.size)
+
+    @property
+    def is_whole(self) -> bool:
+        """Return whether the sweep has tried every possible fault, and not only a sample or a part."""
+        return not self._is_sample and not self._gaps
+
+    def summary(self, remarks: list[str]) -> str:
+        """Return one line for the user that says how many faults (states of the files, or runs of the program) were tried,
+        after how many the user's check failed, and what was left out. `remarks` are further phrases to include in the
+        line."""
+        extent = "all " if self.is_whole else "a sample of " if self._is_sample else ""
+        tried = f"{extent}{self._count} {self.unit}{'' if self._count == 1 else 's'}"
+        if self._has_threads:
+            tried += " of one order of the threads and processes"
+        if self._recoveries:
+            faults = "crashes" if self.unit == Sweep.unit else "faults"
+            tried += f", with {faults} in {self._recoveries} of {len(self._passed)} recoveries"
+        parts = [tried]
+        if self.failures:
+            parts.append(f"the check fails in {self.failures.total()}")
+        elif self._is_sample:
+            parts.append(f"for more, set `runs=` above {self.trial.runs}")
+        return "; ".join(
+            [*parts, *sorted(self._remarks), *remarks, *(f"not tried: {gap}" for gap in sorted(self._gaps))]
+        )
+
+
+class PowerCutSweep(Sweep):
+    """This sweep tests power cuts. From one recording of the program, it builds the states in which a power cut can leave
+    the files."""
+
+    replay: type[Replay] = Replay
+
+    def _again(self, run: Run, cut: int, loss: Any) -> tuple[State, list[str]]:
+        replay = self.replay(run.watcher, run.start.owed, set()).to(cut)
+        return State(replay.tree(loss), replay.owed, run.values), replay.explain(loss)[1]
+
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        """Run the user's check on at most `runs` of the states in which a power cut can leave the files during `run`, one
+        recorded execution of the program under test. If that is a recovery after a first fault, `earlier` has the report's
+        lines for what happened before it.
+
+        The search goes in rounds. In each round, every point at which the power can be cut gets a share of the remaining
+        checks for its next states. The point after the program's last system call on files gets a larger share.
+        """
+        __tracebackhide__ = True
+        waiting, most, end = dict.fromkeys(points(run.watcher), 0), 2, len(run.watcher.steps)
+        if not earlier:  # the trial has checked the state in which the action returned and nothing is lost
+            self._seen.add(_key(run.end.tree(), run.end.owed))
+            self._passed.append(partial(self._again, run, end, None))
+            self._count, runs = 1, runs - 1
+        while waiting:
+            replay = self.replay(run.watcher, run.start.owed, self._gaps)
+            for_the_end = runs // 4 if end in waiting else 0
+            share = min(most, max((runs - for_the_end) // len(waiting), 1))
+            for cut in sorted(islice(waiting, max(runs - for_the_end, 1))):
+                left, done = max(share, for_the_end) if cut == end else share, waiting.pop(cut)
+                for at, loss in islice(enumerate(replay.to(cut).states()), done, None):
+                    if (key := _key(tree := replay.tree(loss), replay.owed)) in self._seen:
+                        continue
+                    if not runs or HANGS in self.failures:
+                        self._is_sample = True
+                        return
+                    if not left:
+                        waiting[cut] = at
+                        break
+                    self._seen.add(key)
+                    self._count, runs, left = self._count + 1, runs - 1, left - 1
+                    if failure := self.trial.check_state(State(tree, replay.owed, run.values)):
+                        if not self.failures:  # a smaller state may fail, too
+                            runs, left = min(runs, 2 * AFTER_A_FAILURE), AFTER_A_FAILURE
+                        lost, calls = replay.explain(loss)
+                        self._note(FailedState((lost, cut), failure, [*earlier, *calls, *_notes(run)], tree))
+                    elif self.trial.recover and not earlier:
+                        self._passed.append(partial(self._again, run, cut, loss))
+            most *= 4
+
+
+class KillSweep(PowerCutSweep):
+    """This sweep tests what happens if the program's process is killed. From one recording of the program, it builds the
+    states in which a kill can leave the files. Unlike after a power cut, every finished system call has kept its effect,
+    even without an fsync."""
+
+    replay = KillReplay
+
+
+class FaultSweep(Sweep):
+    """This sweep tests interrupts and full disks. It runs the program again for each fault, so that the program's own error
+    handlers run."""
+
+    unit = "run"
+
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        __tracebackhide__ = True
+        assert run.injector is not None
+        faults = self._faults(run, calls_for(self.kind, run.injector.calls))
+        self._try_each(run, faults, runs, earlier)
+        if not self._count:
+            what = "write, create, mkdir or fsync" if self.kind == "disk-full" else "file call"
+            why = "the file calls differ from run to run" if faults else f"the action makes no {what} in the folder"
+            raise refusal(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
+
+    def _try_each(self, run: Run, faults: list[Fault], runs: int, earlier: list[str]) -> None:
+        """Repeat `run` with each of the first `runs` faults, and note the outcomes."""
+        __tracebackhide__ = True
+        for fault in faults:
+            if not runs or HANGS in self.failures:
+                self._is_sample = True
+                break
+            runs -= 1
+            struck, state, failure = self._try(run, fault, names_lines=False)
+            assert struck.injector is not None
+            self._gaps |= struck.gaps
+            self._has_threads |= struck.has_threads
+            if struck.watcher.escapes_at_exit():
+                self._remarks.add(ESCAPES_AT_EXIT)
+            if not struck.injector.struck:
+                if not struck.injector.gaps:
+                    self._gaps.add(DIFFERS)
+                continue
+            self._count += 1
+            line = self._planned_line(run, struck, fault)
+            if failure:
+                if not self.failures:
+                    runs = min(runs, AFTER_A_FAILURE)
+                failed = FailedState((0, self._count), failure, [*earlier, *_explain(struck, line)], state.tree)
+                self._note(self._with_lines(run, fault, failed, earlier, line))
+            elif self.trial.recover and not earlier and (key := _key(state.tree, state.owed)) not in self._seen:
+                self._seen.add(key)
+                self._passed.append(partial(_same, state, _explain(struck, line)))
+
+    def _planned_line(self, run: Run, struck: Run, fault: Fault) -> str:
+        """Return the source line of `fault` in `run`. If `struck` took another course, note that gap and return ""."""
+        if fault.point:
+            return fault.point.line
+        assert run.injector and struck.injector
+        planned = calls_for(self.kind, run.injector.calls)[: fault.number + 1]
+        made = calls_for(self.kind, struck.injector.calls)[: fault.number + 1]
+        if [call.verb for call in planned] != [call.verb for call in made]:
+            self._gaps.add(DIFFERS)
+            return ""
+        return _line(run, planned[-1])
+
+    def _faults(self, run: Run, calls: list[FileCall]) -> list[Fault]:
+        """Return every fault that can be injected into `calls`, the system calls on files that the program under test made
+        in the recorded execution `run`, in the order in which to try them. The order alternates between the source lines
+        that made the calls and between ways to fail, so that a short sample has some of each."""
+        ways = [(False, "")] if self.kind == "interrupt" else [(False, "once"), (False, "from then on")]
+        short = [(True, "from then on"), (True, ""), (True, "once")] if self.kind == "disk-full" else []
+        order = random.Random(0).sample(range(len(calls)), len(calls))
+        seen, turns = Counter[tuple[str, str]](), {}
+        for index in order:
+            seen[place := (_line(run, calls[index]), calls[index].verb)] += 1
+            for at, way in enumerate(ways + short if calls[index].size_bytes > 1 else ways):
+                turns[Fault(self.kind, index, *way)] = seen[place], at, index
+        return sorted(turns, key=turns.__getitem__)
+
+    def _try(self, run: Run, fault: Fault, *, names_lines: bool) -> tuple[Run, State, Failure | None]:
+        __tracebackhide__ = True
+        folder = self.trial.forks.folder
+        struck = self.trial.rerun(run, Injector(folder, fault), names_lines=names_lines)
+        state = State(read_tree(folder), struck.end.owed, struck.values)
+        if struck.injector is None or not struck.injector.struck:
+            return struck, state, None
+        return struck, state, struck.hang or self.trial.check_state(state)
+
+    def _with_lines(self, run: Run, fault: Fault, failed: FailedState, earlier: list[str], line: str) -> FailedState:
+        """Return the failure `failed` with the program's source lines added to its report, where they are missing and worth
+        another run.
+
+        The hook that finds source lines is off during a search, because it is slow, and would raise KeyboardInterrupt at
+        places where Python itself never does. So for the first fault that fails with a new cause, this repeats the
+        recorded execution `run` with the same `fault` and the hook on. Any other failure is returned unchanged, as is one
+        that does not recur.
+
+        `earlier` has the report's lines for what happened before `run`. `line` is the source line to name for the fault if
+        the repetition finds none.
+        """
+        __tracebackhide__ = True
+        if failed.failure.cause in (HANGS, *self.failures):
+            return failed
+        struck, state, failure = self._try(run, fault, names_lines=True)
+        if not failure or failure.cause != failed.failure.cause:
+            return failed
+        return FailedState(failed.size, failure, [*earlier, *_explain(struck, line)], state.tree)
+
+
+class InterruptSweep(FaultSweep):
+    """Interrupts at system calls, and then at buffered writes. These get only the runs that the system calls leave."""
+
+    def __init__(self, trial: Trial, kind: str) -> None:
+        super().__init__(trial, kind)
+        self._runs_of_action = 0
+        self._writing_recoveries: list[tuple[Run, list[str]]] = []
+
+    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+        __tracebackhide__ = True
+        super()._sweep(run, runs, earlier)
+        if not earlier:
+            self._runs_of_action = self._count
+        elif run.injector and run.injector.write_points:
+            self._writing_recoveries.append((run, earlier))
+
+    def run(self, action: Run) -> None:
+        """See `Sweep`."""
+        __tracebackhide__ = True
+        super().run(action)
+        runs, known_states = self.trial.runs, len(self._passed)
+        left_for_recoveries = runs - (self._count - self._runs_of_action)
+        self._sweep_writes(action, runs - self._runs_of_action, [])
+        until = self._count + left_for_recoveries
+        if self.trial.recover and not self.failures:
+            new_states = range(known_states, len(self._passed))
+            self._sweep_recoveries(new_states[: left_for_recoveries // RUNS_PER_RECOVERY], left_for_recoveries)
+        for recovery, earlier in self._writing_recoveries:
+            self._sweep_writes(recovery, 0 if self.failures else until - self._count, earlier)
+
+    def _sweep_writes(self, run: Run, runs: int, earlier: list[str]) -> None:
+        __tracebackhide__ = True
+        assert run.injector is not None
+        self._remarks.update(run.bounds)
+        in_turns = sorted(run.injector.write_points, key=lambda point: point.turn)
+        faults = [Fault(self.kind, 0, point=point) for point in in_turns]
+        self._try_each(run, faults, min(runs, AFTER_A_FAILURE) if self.failures else runs, earlier)
+
+
+def _notes(run: Run) -> list[str]:
+    """Return the report's lines on what `check_crashes` itself may have caused in `run`."""
+    is_interrupted = run.injector and run.injector.fault and run.injector.fault.kind == "interrupt"
+    return [f"{note}." for note in run.watcher.notes if note != KILLED or is_interrupted]
+
+
+def _same(state: State, calls: list[str]) -> tuple[State, list[str]]:
+    return state, calls
+
+
+def _line(run: Run, call: FileCall) -> str:
+    return call.point.line if call.point else run.watcher.line_at(call.thread, call.position - 1)
+
+
+def _explain(run: Run, line: str) -> list[str]:
+    """Return the lines of a failure report that list the system calls on files in `run`, an execution of the program under
+    test with an injected fault. The fault is marked among the calls, with the source line at which it happened.
+
+    `run` may have been recorded without source lines. `line` is then shown instead: the source line of the same call in the
+    earlier execution without a fault, or "" if that is not known either.
+    """
+    assert run.injector and run.injector.fault and run.injector.struck
+    call, steps, positions = run.injector.struck, run.watcher.steps, run.watcher.positions
+    cut = next((at for at, step in enumerate(steps) if positions.get(step.call, 0) >= call.position), len(steps))
+    replay = Replay(run.watcher, run.start.owed, set()).to(cut)
+    replay.remark(f"-- {run.injector.fault.describe(call)}, at {_line(run, call) or line or 'an unknown line'} --")
+    lines = replay.to(len(steps)).calls()
+    if run.ending:
+        lines.append(f"      {run.ending}")
+    elif run.end.owed.returned > run.start.owed.returned:
+        lines.append(SWALLOWED)
+    return [*lines, *_notes(run)]
+
+
+def _key(tree: Tree, owed: Owed) -> bytes:
+    """Return a hash that identifies one state after a fault. It covers the files (`tree`) and how far the program under
+    test had reported success (`owed`: whether it had returned, and how many values it had acknowledged). States that the
+    user's check cannot tell apart have the same hash, so that only one of them is checked."""
+    digest, first = blake2b(repr(owed).encode(), digest_size=16), dict[int, str]()
+    for name, (content, inode, mode, _) in tree.items():
+        data = content if isinstance(content, bytes) else b""
+        digest.update(repr((name, first.setdefault(inode, name), len(data) or content, mode)).encode())
+        digest.update(data)
+    return digest.digest()

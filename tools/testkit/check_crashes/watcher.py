@@ -1,0 +1,267 @@
+"""Reads the trace of a fork: `powercut`'s watcher, with source lines, symbolic links and inherited descriptors."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from shardkv.tools.testkit.check_crashes.folder import Tree, descriptors
+from shardkv.tools.testkit.powercut.disk import Action, Chmod, Mark, Moment, New, Resize, Step, Write
+from shardkv.tools.testkit.powercut.program import FILES_BYTES_MAX
+from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace, Call, _Open, _Process, _Watcher, calls
+
+INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED, BUFFERED, NOTE, EXITING = "ILRAEBNX"
+"""The first character of a mark. After `READY`, the program is crashed. After `EXITING`, its `atexit` handlers run."""
+ANONYMOUS = b"MAP_ANONYMOUS"
+"""The flag of an `mmap` that has no file. Python makes such calls whenever its stack grows."""
+
+
+def first_mark() -> str:
+    """What the fork has open. The test cannot tell, because libraries close descriptors when a process forks."""
+    return INHERITED + json.dumps(
+        [(number, path, os.get_inheritable(number)) for number, path in descriptors().items()]
+    )
+
+
+def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
+    """Yield the lines of strace's output file, up to the zero bytes that pad it. The offset at which each line begins is
+    added to `positions`."""
+    with trace.open("rb") as file:
+        position = 0
+        while file.peek(1)[:1].strip(b"\0"):
+            line = file.readline(1 << 16)
+            while line[-1] not in b"\0\n" and (more := file.readline(len(line))):
+                line += more
+            is_cut_off = b"???" in line or b"<detached" in line or not line[-1]  # by the kill at the end
+            is_only_memory = ANONYMOUS in line and b"<unfinished" not in line  # a second half needs its first
+            if not is_cut_off and not is_only_memory:
+                positions[len(positions)] = position
+                yield line.decode("ascii")
+            position += len(line)
+
+
+def _umask() -> int:
+    """Return this process's umask, read from /proc. `os.umask` would change it for a moment, also for other threads."""
+    with open("/proc/self/status", "rb", 0) as file:
+        return int(file.read(4096).partition(b"\nUmask:")[2].split()[0], 8)
+
+
+def _mode(call: Call) -> int:
+    """Return the permission mode that a system call passes: the last argument that strace prints in octal, or 0o666. The
+    trial later compares the result with the real file."""
+    found = re.findall(r"\b0[0-7]{2,}\b", call.arguments.rpartition('"')[2])
+    return int(found[-1], 8) & 0o7777 if found else 0o666
+
+
+def _with_mode(actions: list[Action], mode: int | None) -> list[Action]:
+    return [replace(one, mode=mode) if isinstance(one, New) and not one.target else one for one in actions]
+
+
+class Watcher(_Watcher):
+    """The fork writes its marks to the descriptor `marks`."""
+
+    also: tuple[str, ...] = ("sendto", "sendmsg", "umask", "chmod", "fchmod", "fchmodat", "fchmodat2")
+
+    def __init__(self, folder: Path, before: Tree, marks: int) -> None:
+        super().__init__(str(folder), None, _Process(str(folder), {marks: _Open(marks=True)}, umask=_umask()))
+        self.lines: dict[int, str] = {}
+        """By call."""
+        self.positions: dict[int, int] = {}
+        """This maps the number of each system call to the offset at which it begins in the trace file."""
+        self.threads: set[int] = set()
+        """Those that have made steps since `READY`."""
+        self.notes: dict[str, None] = {}
+        """What the report of a failure should explain, since `READY`."""
+        self._escapes: list[str] = []
+        self._before_exit: tuple[set[str], list[str]] | None = None  # `outside` and `_escapes` at `EXITING`
+        self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
+        self._mapped: set[int | None] = set()
+        logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
+        self._output = {getattr(one, "baseFilename", "") for one in logs}
+        self.steps += [Step(-1, moment, action) for action in self._existing(before) for moment in Moment]
+
+    def _existing(self, before: Tree) -> list[Action]:
+        actions, nodes = list[Action](), dict[int, int]()
+        for name, (content, inode, mode, _) in before.items():
+            path = f"{self._root}/{name}"
+            if inode in nodes:
+                actions += self._name(path, nodes[inode])
+                continue
+            actions += _with_mode(self._make(path, content is None, content if isinstance(content, str) else ""), mode)
+            if isinstance(content, bytes):
+                nodes[inode] = self._nodes
+                actions += self._written(_Open(self._nodes), 0, content)
+        return actions
+
+    def read(self, trace: Path) -> None:
+        """Raises `BadTrace`."""
+        threads = {}
+        for begins, call in self._in_real_order(calls(_lines(trace, self.positions))):
+            count = len(self.steps)
+            self.take(begins, call)
+            if begins and len(self.steps) > count:
+                threads[call.number] = call.thread
+                if self.steps[-1].action not in (Mark(READY), Mark(RETURNED)):
+                    self.threads.add(call.thread)
+        self.end()
+        self._marked[0].sort()
+        self.lines = {call: self.line_at(thread, self.positions[call]) for call, thread in threads.items()}
+        if max(self._sizes.values(), default=0) > FILES_BYTES_MAX:
+            raise BadTrace(f"a file has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
+        self.steps = [one for one in self.steps if not self._is_rebuilt(one.action)]
+
+    def line_at(self, thread: int, position: int) -> str:
+        """Return the source line that `thread` was running at this `position` of the trace, or "". For a child process or a
+        library's thread, return the latest line of any thread."""
+        for marked in (self._marked.get(thread, []), self._marked[0]):
+            if at := bisect_right(marked, position, key=lambda mark: mark[0]):
+                return marked[at - 1][1]
+        return ""
+
+    def _in_real_order(self, moments: Iterator[tuple[bool, Call]]) -> Iterator[tuple[bool, Call]]:
+        """A trace does not tell which of two overlapping appends came first, but the file does. So a write begins just
+        before its end, after those whose bytes are before its own."""
+        waiting: list[Call] = []
+        for begins, call in moments:
+            if begins and call.name in ("write", "writev") and self._file_of(call).node:
+                waiting.append(call)
+                continue
+            while call in waiting:
+                first = call if len(waiting) == 1 else next(filter(self._is_next, [call, *waiting]), call)
+                waiting.remove(first)
+                yield True, first
+            yield begins, call
+        yield from ((True, call) for call in waiting)
+
+    def _file_of(self, write: Call) -> _Open:
+        return self._processes.get(write.thread, self._first).files.get(write.descriptor(), _Open())
+
+    def _is_next(self, write: Call) -> bool:
+        opened = self._file_of(write)
+        if opened.node and Path(opened.path).is_file():
+            with suppress(OSError), open(opened.path, "rb", 0) as file:
+                file.seek(self._sizes[opened.node] if opened.append else opened.offset)
+                return file.read(write.result) == b"".join(write.strings())[: write.result]
+        return True
+
+    def _is_rebuilt(self, action: Action) -> bool:
+        """The states of `SHARED_FILES` would only crowd out others."""
+        return isinstance(action, Write | Resize) and action.file in self._mapped
+
+    def escapes(self) -> list[str]:
+        """What the program has changed outside of the folder. Temporary files that are gone again do not count."""
+        return self._describe_escapes(*(self._before_exit or (self.outside, self._escapes)))
+
+    def escapes_at_exit(self) -> bool:
+        """Return whether the `atexit` handlers have changed something outside of the folder. `escapes` omits that."""
+        return self._describe_escapes(self.outside, self._escapes) != self.escapes()
+
+    def _describe_escapes(self, written: set[str], others: list[str]) -> list[str]:
+        paths = [path for path in sorted(written - self._output) if path[0] == "/" and "__pycache__" not in path]
+        return [*(f"wrote {path}" for path in paths if Path(path).is_file()), *others]
+
+    def _on_symlink(self, call: Call) -> list[Action]:
+        self._created.add(path := self._path(replace(call, arguments=call.arguments.partition(", ")[2])))
+        return self._make(path, False, os.fsdecode(call.strings()[0]))
+
+    def _on_umask(self, call: Call) -> None:
+        self._process.umask = _mode(call)
+
+    def _on_open(self, call: Call) -> list[Action]:
+        actions = super()._on_open(call)
+        is_new = any(isinstance(one, New) for one in actions)
+        return _with_mode(actions, _mode(call) & ~self._process.umask) if is_new else actions
+
+    def _on_mkdir(self, call: Call) -> list[Action]:
+        return _with_mode(super()._on_mkdir(call), _mode(call) & ~self._process.umask)
+
+    def _on_chmod(self, call: Call) -> list[Action]:
+        path = f"/proc/self/fd/{call.descriptor()}" if call.name == "fchmod" else self._path(call)
+        node = self._paths.get(path) or self._reopened(path).node
+        return [Chmod(node, _mode(call))] if node and node not in self.targets else []
+
+    def forget_modes(self) -> None:
+        """Remove all permission modes from the recording. This is needed when something that the trace does not show has
+        set a mode."""
+        steps = (step for step in self.steps if not isinstance(step.action, Chmod))
+        self.steps = [replace(step, action=_with_mode([step.action], None)[0]) for step in steps]
+
+    def _on_unlink(self, call: Call) -> list[Action]:
+        path = self._path(call)
+        is_known = self._is_inside(path) or path in self._created or path in self.outside
+        if not is_known and "AT_REMOVEDIR" not in call.arguments:
+            self._escapes.append(f"removed {path}")
+        return super()._on_unlink(call)
+
+    def _on_mmap(self, call: Call) -> None:
+        super()._on_mmap(call)
+        opened = self._process.files.get(int(call.arguments.split(", ")[4]))
+        if opened and opened.path.endswith(SHARED_FILES) and "PROT_WRITE" in call.arguments:
+            self._mapped.add(opened.node)
+
+    def _on_write(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor(), _Open())
+        if opened.path.startswith("socket:") and opened.path not in self._output:
+            self._escapes.append("sent data to a socket that the test has opened")
+        if not opened.marks:
+            return super()._on_write(call)
+        text = os.fsdecode(call.strings()[0])
+        if text == READY:
+            self.threads.clear()
+            self.notes.clear()
+        elif text[0] == INHERITED:
+            for number, path, is_kept in json.loads(text[1:]):
+                self._process.set(number, _Open(path=path, marks=number == call.descriptor()), not is_kept)
+                if number in (1, 2):
+                    self._output.add(path)
+        elif text[0] == LINE:
+            position, _, line = text[1:].partition(" ")
+            for thread in (call.thread, 0):
+                self._marked.setdefault(thread, []).append((int(position), line))
+        elif text[0] == NOTE:
+            self.notes[text[1:]] = None
+        elif text == EXITING:
+            self._before_exit = set(self.outside), list(self._escapes)
+        return [Mark(text)] if text[0] in (READY, ACKNOWLEDGED, RETURNED) else []
+
+    _on_symlinkat = _on_symlink
+    _on_unlinkat = _on_unlink
+    _on_mkdirat = _on_mkdir
+    _on_openat = _on_openat2 = _on_creat = _on_open
+    _on_fchmod = _on_fchmodat = _on_fchmodat2 = _on_chmod
+    _on_writev = _on_sendto = _on_sendmsg = _on_write
+
+
+class CheckWatcher(Watcher):
+    """What a check looks at. It is not crashed, so it may do what the model lacks."""
+
+    also = (*Watcher.also, "%file")
+
+    def __init__(self, folder: Path, before: Tree, marks: int) -> None:
+        super().__init__(folder, before, marks)
+        self.has_looked = False
+        self.opened: set[str] = set()
+
+    def read(self, trace: Path) -> None:
+        """Failed calls count too: a check may look for a file that is not there."""
+        for begins, call in calls(_lines(trace, {}), failed=True):
+            with suppress(BadTrace):
+                if call.result >= 0:
+                    self.take(begins, call)
+                if begins and any(word in call.name for word in ("open", "stat", "access", "readlink", "rename")):
+                    self._look(call)
+
+    def _look(self, call: Call) -> None:
+        self._process = self._processes.get(call.thread, self._first)
+        if any(call.strings()[:1]):
+            path, opens = self._path(call), call.name.startswith(("open", "rename"))  # read under its new name
+            self.has_looked |= self._is_inside(path) or (opens and path == self._root)
+            if opens:
+                self.opened.add(path.removeprefix(f"{self._root}/"))

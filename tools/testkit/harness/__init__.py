@@ -1,0 +1,34 @@
+"""This package gives a test a cluster to which it can do harm: kill peers, cut links, break disks, and check the result.
+
+A *peer* is one server of a cluster, and a *group* is a set of peers that replicate the same data with Raft. The peers of
+group 0 are the *controllers*, which keep the *configuration*: the record of which group serves which shard.
+
+**The rule**: `Cluster` checks the arguments of each call, checks the peer's state, and records the fault. A subclass only
+carries the fault out. That is why one test behaves alike on real processes (`ProcessCluster`) and on simulated peers
+(`shardkv.tools.testkit.sim_cluster`).
+
+What a test calls:
+
+    cluster          `Cluster`: all faults and waits, for real and simulated peers. Begin to read here
+    process_cluster  `ProcessCluster`: carries the faults out on real processes
+    workload         clients that use the cluster during the faults, and then check what they were told
+
+What these use:
+
+    callers          clients of the controllers that need no closing, or that ask only one controller
+    crash_points     the named points at which a peer can crash, and the reasons why a peer is down
+    damage           chooses the record in which a bit is flipped
+    progress         each peer's role and log positions, and which leader a majority follows
+    shard_mover      moves shards during a workload, and checks the controllers' history
+    snapshots        makes a group write a snapshot now
+    stored_config    reads the configuration from one controller's disk
+    watchdog         ends real peers, even if the test's process is killed
+
+The report of a test:
+
+    awaits           notices a missing `await`, and one outside of Trio
+    disk_verdict     finds the faults on the disks that the test has not ordered
+    fault_log        records the faults of a test, and finds those that had no effect
+    peer_ends        finds in a peer's log file why it exited, and whether a bug was the cause
+    story            merges the test's faults and the peers' events into one timeline
+"""

@@ -1,0 +1,67 @@
+"""This module has the special clients of the controllers that `Cluster.controller_client` gives to a test."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random, SystemRandom
+from typing import Any
+
+from shardkv.client.controller_caller import ControllerCaller
+from shardkv.ctrler.api import ControllerClient
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.tools.cluster.files.settings import Manifest
+from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.testkit.harness.awaits import need_trio
+
+
+class _OneController(ControllerCaller):
+    """This caller sends every request to the one controller that it was given. It ignores what replies say about the leader
+    or about other controllers."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name not in ("addresses", "likely_leader") or name not in vars(self):
+            super().__setattr__(name, value)
+
+
+def client_of_one(rpc: RpcClient, address: str, rng: Random) -> ControllerClient:
+    """Return a client that sends each request to the controller at `address`, and follows no redirect to the leader."""
+    client = ControllerClient(rpc, [address], rng)
+    client._group = _OneController(rpc, [address], rng=rng)
+    return client
+
+
+class ConnectsForEachCall(ControllerClient):
+    """This client of the controllers opens a new connection for each call, so it needs no `async with` and works in any
+    event loop.
+
+    `manifest()` returns the cluster's present settings, with the controllers' addresses. The client remembers which
+    controller has answered last, and asks that one first. With `only`, it asks only the controller at that address.
+    """
+
+    def __init__(self, manifest: Callable[[], Manifest], only: str | None = None) -> None:
+        super().__init__(TcpRpcClient(), manifest().controllers)  # which is never opened
+        self._manifest = manifest
+        self._only = only
+        self._leader: str | None = None
+        self._sent = 0
+
+    @property
+    def requests_sent(self) -> int:
+        """Return how many requests this client has sent, over all its connections."""
+        return self._sent
+
+    async def _call(self, *args: Any, **options: Any) -> Any:
+        need_trio("the client of the controllers")
+        manifest = self._manifest()  # the controllers may have changed
+        async with network(manifest.cluster, manifest.token) as rpc:
+            client = ControllerClient(rpc, manifest.controllers)
+            if self._only is not None:
+                client = client_of_one(rpc, self._only, SystemRandom())
+            elif self._leader is not None and self._leader in manifest.controllers:
+                client._group.likely_leader, client._group._has_chosen = self._leader, True
+            try:
+                return await client._call(*args, **options)
+            finally:
+                self._sent += rpc.requests_sent
+                self._leader = client._group.likely_leader if client._group._has_chosen else None

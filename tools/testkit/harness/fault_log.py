@@ -1,0 +1,99 @@
+"""This module records the faults that a test injects, and finds those that had no effect, for example for lack of an
+`await`."""
+
+from __future__ import annotations
+
+import sys
+import time
+import warnings
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TypeVar
+
+from shardkv.tools.cluster.errors import WrongCall
+from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
+
+T = TypeVar("T")
+
+
+class TimedLines(list[str]):
+    """This list of lines also keeps, in `times_ms`, when each line was appended. A line that is replaced keeps its time."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.times_ms: list[int] = []
+
+    def append(self, line: str) -> None:
+        """Add a line, and record the present wall time for it. In a simulation (`World`), that time is virtual."""
+        super().append(line)
+        self.times_ms.append(int(time.time() * 1000))
+
+
+class FaultLog:
+    """A fault log records what one test has done to its cluster, and the test's mistakes, such as a fault that had no
+    effect.
+
+    A mistake is an error if the log is `strict`, as it is with the fixture `shardkv_both`. Otherwise it is a warning.
+    """
+
+    def __init__(self, *, strict: bool = False) -> None:
+        self.strict = strict
+        self.lines = TimedLines()
+        """These lines say what the test has done to its peers, in order."""
+        self.events: list[tuple[int, str, str]] = []
+        """These are further events for the timeline of a failed test. Each has the wall time in ms, the name of the peer or
+        client, and the text."""
+        self.remarks: list[str] = []
+        """These sentences are printed in the summary of the test, whether it passes or fails."""
+        self.checks: list[Callable[[], Iterable[str]]] = []
+        """These functions are called at the end of the test. Each returns a sentence for every fault that had no effect,
+        and reports a fault only once."""
+        self.missed: list[str] = []
+        """These are mistakes that could not be raised at the place where they were noticed. `at_end` reports them."""
+        self._blocks: dict[object, str] = {}
+        self.awaits = ForgottenAwaits(self.missed.append)
+
+    def tell(self, mistakes: Iterable[str]) -> None:
+        """Report mistakes in a test's use of its cluster, such as an injected fault that had no effect. Each mistake is
+        one sentence. If there are any, this raises `WrongCall` if the log was created with `strict=True`, and issues a
+        warning otherwise."""
+        __tracebackhide__ = True
+        if (text := "\n".join(mistakes)) and self.strict:
+            raise WrongCall(text)
+        if text:
+            warnings.warn(text, stacklevel=2)
+
+    def at_end(self) -> list[str]:
+        """Return the test's mistakes that have not been reported yet, one sentence each. A mistake is a fault that had no
+        effect, for example because the test forgot `await` or `async with`. Call this when the test has ended, because
+        only then is it certain that a call will never be awaited or a block never entered."""
+        mistakes = [*self.missed, *self._blocks.values()]
+        self.missed.clear()
+        self._blocks.clear()
+        return mistakes + [text for check in self.checks for text in check()]
+
+    def must_enter(
+        self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]
+    ) -> AbstractAsyncContextManager[T]:
+        """Wrap the context manager that `make()` builds, so that it counts as a mistake if the test never enters it with
+        `async with`. `name` is the function that the test has called, for the message."""
+        blocks, key = self._blocks, object()
+        caller = sys._getframe(2)
+        blocks[key] = f"{name}() had no effect: it needs `async with` ({caller.f_code.co_filename}:{caller.f_lineno})"
+
+        @asynccontextmanager
+        async def block() -> AsyncIterator[T]:
+            __tracebackhide__ = True
+            blocks.pop(key, None)
+            async with make() as value:
+                yield value
+
+        def dropped() -> None:
+            if key in blocks:
+                warnings.warn(blocks.pop(key), stacklevel=3)
+
+        made = block()
+        if not self.strict:  # it may have no fixture that sees the end of the test
+            weakref.finalize(made, dropped)
+        return made

@@ -1,0 +1,95 @@
+"""This module reads the log file of a real peer to find out when it exited without the test's order, and whether a bug was
+the cause."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from shardkv.tools.cluster.local import LAST_WORDS_S
+from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _event, last_error
+from shardkv.tools.inspect.ask.last_words import TRACEBACK
+from shardkv.tools.testkit.harness.crash_points import STOPPED, crashed_at
+
+
+class PeerEnd(NamedTuple):
+    """This describes one exit of a peer: when it happened and why.
+
+    `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test had
+    set.
+    """
+
+    time_ms: int
+    peer: str
+    why: str
+    traceback: str = ""
+    is_planned: bool = False
+
+
+class _Run(NamedTuple):
+    """This holds the part of a peer's log file that one process wrote, from its start until the peer's next start.
+    `events` are the structured lines, and `text` the other lines, such as those of a traceback.
+
+    `after` and `upto` are byte offsets that match this part to a process that the test has started. When that process was
+    started, the file's size was above `after` and at most `upto`.
+    """
+
+    after: int
+    upto: int
+    events: list[dict[str, Any]]
+    text: list[str]
+
+
+def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], str]) -> Iterator[PeerEnd]:
+    """Read the log file of a real peer, and yield each exit that was not simply a kill or stop by the test.
+
+    `ended_by_test` says how the test has ended each process that it killed or stopped. All processes of one peer append
+    to the same log file, so a key identifies a process by the peer's name and the file's size when the process was
+    started.
+    """
+    if not process.log_file.exists():
+        return
+    until = time.monotonic() + LAST_WORDS_S
+    while True:
+        is_running, runs = process.is_running(), _runs(process.log_file.read_bytes())
+        if not (is_running and runs and _traceback(runs[-1]) and time.monotonic() < until):
+            break
+        time.sleep(POLL_S)  # it seems to be dying
+    for run in runs[:-1] if is_running else runs:
+        hows = (how for (name, at), how in ended_by_test.items() if name == process.name and run.after < at <= run.upto)
+        how, last = next(hows, ""), {event["event"]: event for event in run.events}
+        time_ms = int(run.events[-1].get("time", 0))
+        if "failpoint" in last:
+            yield PeerEnd(time_ms, process.name, crashed_at(last["failpoint"]["point"]), is_planned=True)
+        elif (text := _traceback(run)) and how in ("", STOPPED) and "stopped" not in last:
+            time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6) if run is runs[-1] else time_ms
+            why = last_error(text)
+            is_signal = why.startswith("KeyboardInterrupt")  # tidy: Python's words
+            yield PeerEnd(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
+        elif "error" in last:
+            why = str(last["error"].get("text")).removeprefix(f"{process.name}: ")
+            yield PeerEnd(time_ms, process.name, f"it ended with an error: {why}")
+        elif not how:
+            why = "a command or a signal stopped it" if "stopped" in last else "something killed it after this event"
+            yield PeerEnd(time_ms, process.name, why)
+
+
+def _runs(log: bytes) -> list[_Run]:
+    runs: list[_Run] = []
+    offset = 0
+    for line in log.splitlines(keepends=True):
+        kind = (event := _event(line) or {}).get("event")
+        if kind == "imported":
+            runs.append(_Run(runs[-1].upto if runs else -1, offset, [], []))
+        if runs and kind is None:
+            runs[-1].text.append(line.decode(errors="replace"))
+        elif runs:
+            runs[-1].events.append(event)
+        offset += len(line)
+    return runs
+
+
+def _traceback(run: _Run) -> str:
+    text = "".join(run.text)
+    return text.rstrip() if TRACEBACK in text else ""

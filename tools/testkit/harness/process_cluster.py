@@ -1,0 +1,443 @@
+"""This module defines `ProcessCluster`, which runs a cluster of real processes on this machine for the duration of a test."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
+from dataclasses import replace
+from functools import cached_property
+from math import inf
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NoReturn, Self, TypeVar
+
+import trio
+from trio.testing import MockClock
+
+from shardkv.config import ShardConfig
+from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import KvError
+from shardkv.peer.members import find_members
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import PeerStatus
+from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file
+from shardkv.protocol import Method
+from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.store.data_file import table_names
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.reserve import release_reserve
+from shardkv.tools.cluster.cut_file import DISK_ERROR, CutFile, Cuts, DiskFaults
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.files.claim import REMOVED as REMOVED_SUFFIX
+from shardkv.tools.cluster.files.peer_file import write_peer_settings
+from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
+from shardkv.tools.cluster.procedures.replacement import replace_peer
+from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
+from shardkv.tools.cluster.remote.peer_calls import POLL_S, network, peer_statuses
+from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
+from shardkv.tools.inspect.api import Disks, Peer, open_peer
+from shardkv.tools.inspect.api import open as open_disks
+from shardkv.tools.legacy.names import layout_fields, with_old_members
+from shardkv.tools.testkit.audit.processes import AuditFile
+from shardkv.tools.testkit.harness.awaits import needs_trio
+from shardkv.tools.testkit.harness.callers import ConnectsForEachCall
+from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
+from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, REMOVED, STOPPED, Trap, crashed_at, down_lines
+from shardkv.tools.testkit.harness.damage import Chooser
+from shardkv.tools.testkit.harness.progress import Progress
+from shardkv.tools.testkit.harness.snapshots import snapshot_processes
+from shardkv.tools.testkit.harness.stored_config import read_stored_config
+from shardkv.tools.testkit.harness.watchdog import KILL_S, Watchdog, kill_peers, peers_in
+from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
+
+T = TypeVar("T")
+
+
+@LocalCluster.register  # it was one in the first release
+@with_old_members
+@needs_trio
+class ProcessCluster(Cluster):
+    """A `ProcessCluster` runs a cluster of real processes on this machine, for a test. It runs inside a `with` or `async
+    with` block, and all its processes end with the block, or when the test's process is killed.
+
+    It has the calls of `Cluster`, and `up(cluster.layout)` starts all peers that are down. Most calls are async: without
+    `async`, use `cluster.run(cluster.kill, "server-1-0")`.
+    """
+
+    def __init__(self, folder: Path, *, cuts: bool = False, **layout: Any) -> None:
+        """Prepare a cluster that keeps its files in `folder`. Its processes start when the `with` block is entered.
+
+        `layout` takes the fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others. The faults of links, power
+        cuts, and slow, full or failing disks need `cuts=True`, which makes the peers a little slower.
+        """
+        super().__init__()
+        share_token()
+        self._local = LocalCluster(folder)
+        self._local.failpoints = self._failpoints
+        self._allows_cuts = cuts
+        self._cut_file: CutFile | None = None
+        self._audit = AuditFile(self._local.folder)
+        self._removed_settings: dict[str, PeerSettings] = {}
+        self._watchdog: Watchdog | None = None
+        self._ends_with_test = False
+        """Whether a block or a fixture will call `end`. Otherwise the peers may be meant to outlive this process."""
+        self._owns_folder = False
+        """Whether `up` has succeeded since the last `end`. A directory that it refuses may hold somebody else's peers."""
+        self._turn = trio.Lock()
+        self._traps: list[ProcessTrap] = []
+        self._ended_by_test: dict[tuple[str, int], str] = {}
+        """This says how the test has ended each process. A key is the peer's name and the size of its log file when that
+        process was started."""
+        self._down_at_end: dict[str, str] | None = None
+        self.folder = self._local.folder
+        """This is the cluster's directory. Pass it to the option `--dir` of a `shardkv` command."""
+        self.layout = Layout(**layout_fields(layout))
+        """This is the `Layout` that the cluster was created with. Pass it to `up` to start the peers that are down."""
+
+    @property
+    def controllers(self) -> list[str]:
+        """Return the addresses of the controllers, which clients need to connect."""
+        return list(self.addresses(0).values())
+
+    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
+        """Return a client of the controllers, which adds and removes groups and moves shards. It needs no closing. With
+        `peer`, it asks only that controller."""
+        only = None if peer is None else self._controller_address(peer)
+        return ConnectsForEachCall(lambda: self._local.manifest, only)
+
+    async def _stored_config(self, name: str) -> ShardConfig:
+        manifest = self._local.manifest
+        return await trio.to_thread.run_sync(read_stored_config, self.folder / name, manifest.cluster, manifest.shards)
+
+    async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
+        await snapshot_processes(self._local, gid, limit_s, left_out)
+
+    def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Run `await work(*args)` in a new event loop, and return its result. This lets a test without `async` use the
+        async calls."""
+        return trio.run(work, *args)
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]:
+        """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that group."""
+        if gid is not None and self._faults.strict:
+            self._need_group(gid)
+        return self._local.addresses(gid)
+
+    async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
+        """Start the peers that are down, and wait until each group has a leader.
+
+        Pass `cluster.layout`, the description of the groups and peers that the cluster was created with, as `layout`.
+        `limit_s` limits the wait, in seconds.
+        """
+        if self._ends_with_test and self._watchdog is None:
+            self._watchdog = Watchdog(self.folder)
+        self._audit.renew()
+        report = await self._local.up(layout, limit_s)
+        self._owns_folder = True
+        return report
+
+    def _gids(self) -> list[int]:
+        return [gid for gid, group in self._local.manifest.groups.items() if group.active]
+
+    def _raft_groups(self) -> NoReturn:
+        raise WrongCall(
+            "the functions settle, check_peers and inject_faults need a simulated cluster: "
+            "use `await cluster.settle()`, `(await cluster.disks()).verdict()` and the cluster's own faults"
+        )
+
+    def _state(self, name: str) -> State:
+        process = self._local.process(name)
+        return "down" if not process.is_running() else "paused" if process.is_paused() else "running"
+
+    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
+        manifest = self._local.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            statuses = await peer_statuses(
+                rpc, {name: address for name, address in manifest.addresses().items() if name in names}
+            )
+        return {name: _progress_in(status) for name, status in statuses.items()}
+
+    async def _leader(self, gid: int, limit_s: float) -> str:
+        return await self._local.leader(gid, limit_s)
+
+    async def _kill(self, name: str, why: str = KILLED) -> None:
+        await self._local.kill(name)
+        self._ended_by_test[name, self._local.process(name).log_start] = why
+
+    async def _stop(self, name: str) -> None:
+        await self._local.stop(name)
+        self._ended_by_test[name, self._local.process(name).log_start] = STOPPED
+
+    async def _power_cut(self, *names: str) -> None:
+        self._tell_peers(self._cuts, self._disk_faults, silent=names)  # from this instant on no peer hears them
+        processes = [self._local.process(name) for name in names]
+        for process in processes:
+            process.signal(signal.SIGKILL)
+            self._ended_by_test[process.name, process.log_start] = POWER_CUT
+        for process in processes:
+            await process.kill()
+
+    async def _add_peer(self, gid: int) -> str:
+        manifest = self._local.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            answer = await find_members(rpc, gid, self.addresses(gid).values())
+        if answer is None:
+            raise ClusterError(f"no peer was added to group {gid}: none of its peers answers")
+        members = answer.membership  # a learner is left from a call that has failed
+        name = peer_name(gid, min(dict(members.learners), default=members.next_id))
+        waiting = self._waiting_traps(name)
+        try:
+            await add_peer(self._local, name)
+        except ClusterError:
+            if not any(trap.has_struck() for trap in waiting):
+                raise
+        return name
+
+    async def _remove_peer(self, name: str) -> None:
+        process = self._local.process(name)
+        self._removed_settings[name] = self._local.settings(name)
+        await remove_peer(self._local, name)
+        self._local.processes[name] = process  # its log still counts for the report
+        self._ended_by_test.setdefault((name, process.log_start), REMOVED)
+
+    async def _flush_now(self, gids: Sequence[int]) -> None:
+        """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for their
+        timers.
+
+        Nothing is asked while the controllers work on a change of the configuration or clean up after one. Otherwise
+        `settle` could return between two of their steps.
+        """
+
+        async def ask(rpc: RpcClient, name: str) -> None:
+            with suppress(CallFailed):
+                await rpc.call(addresses[name], Method.PEER_FLUSH, [], timeout_s=POLL_S)
+
+        if self._service:
+            with suppress(KvError):  # controllers without a leader change nothing
+                status = await self._watcher.status(deadline_s=POLL_S)
+                if status["next"] != status["cleaned"] or status["left"]:
+                    return
+        manifest, addresses = self._local.manifest, self.addresses()
+        async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
+            for name in (name for gid in gids for name in self._running(gid)):
+                nursery.start_soon(ask, rpc, name)
+
+    @cached_property
+    def _watcher(self) -> ControllerClient:
+        return self.controller_client()
+
+    async def _start(self, name: str, limit_s: float) -> None:
+        if self._traps and last_point(process := self._local.process(name)):
+            await process.wait_ended(END_S)  # it has said its last words, but may still be dying
+        async with self._starting(name):
+            await self._local.start(name, limit_s, fork=True)
+
+    async def _start_removed(self, name: str, limit_s: float) -> None:
+        process, file = self._local.process(name), settings_file(self.folder, name)
+        settings = replace(self._removed_settings[name], directory=self.folder / (name + REMOVED_SUFFIX))
+        if not has_data(settings.directory):
+            raise cannot_return(name)
+        async with self._starting(name):
+            write_peer_settings(self.folder, settings, self.folder)
+            try:
+                if not process.start(file, fork=True, wait=True):
+                    raise ClusterError(f"{name} runs already")
+                self._ended_by_test[name, process.log_start] = REMOVED
+                await process.wait_event("listening", limit_s)
+            finally:
+                file.unlink(missing_ok=True)  # commands would take it for an unfinished removal
+
+    async def _replace(self, name: str, limit_s: float) -> None:
+        async with self._starting(name):
+            await replace_peer(self._local, name, limit_s)
+
+    @asynccontextmanager
+    async def _starting(self, name: str) -> AsyncIterator[None]:
+        """Wrap the code that starts the peer `name`, in an `async with` block. Only one task at a time may be inside,
+        because a start holds the lock of the cluster's directory. If the start fails because the peer hits a crash that
+        the test has planned with `crash_at`, the error is suppressed."""
+        waiting = self._waiting_traps(name)
+        try:
+            async with self._turn:
+                self._audit.renew()
+                yield
+        except ProcessError as error:
+            if any(trap.has_struck() for trap in waiting):
+                return
+            if self._faults.strict:
+                raise ClusterError(str(error)) from None
+            raise
+
+    def _pause(self, name: str) -> None:
+        self._local.pause(name)
+        until = time.monotonic() + END_S
+        while self._state(name) == "running" and time.monotonic() < until:  # the signal takes a moment
+            time.sleep(0.001)
+
+    def _resume(self, name: str) -> None:
+        self._local.resume(name)
+
+    def _cut(self, cuts: Cuts) -> None:
+        self._tell_peers(cuts, self._disk_faults)
+
+    def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
+        self._tell_peers(self._cuts, faults)
+
+    def _tell_peers(self, cuts: Cuts, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
+        if self._cut_file is None:
+            raise WrongCall("these peers were not started for cuts: use shardkv_cluster(cuts=True) or shardkv_both")
+        self._cut_file.write(cuts, disks, self.addresses(), silent)
+        self._cuts, self._disk_faults = cuts, disks
+
+    def _watch_disk_error(self, name: str) -> Callable[[], bool]:
+        process = self._local.process(name)
+        since = process.log_file.stat().st_size
+        return lambda: any(event.get("event") == DISK_ERROR for event in process.events(since))
+
+    def _has_disk(self, name: str) -> bool:
+        return has_data(self.folder / name)
+
+    def _wipe(self, name: str) -> None:
+        shutil.rmtree(self.folder / name)
+
+    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+        path = self.folder / name / part
+        tables = sorted({"meta"}.union(*table_names(path)))
+        with closing(LmdbEngine.open(path, tables, None)) as engine, engine.write() as txn:
+            if (chosen := choose(txn)) is None:
+                return False
+            raw: Any = txn  # `put` would compute a new checksum
+            table, key = raw._db(chosen[0]), chosen[1]
+            record = bytes(raw._txn.get(key, db=table))
+            raw._txn.put(key, record[:-1] + bytes([record[-1] ^ 1]), db=table)
+        return True
+
+    def _all_disks(self) -> Path:
+        return self.folder
+
+    async def disks(self) -> Disks:
+        """Open the directories of all peers for reading, and return them as a `shardkv.disks.Disks`."""
+        return await trio.to_thread.run_sync(open_disks, self.folder)
+
+    async def _disk(self, name: str) -> Peer:
+        return await trio.to_thread.run_sync(open_peer, self.folder / name)
+
+    def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
+        if name not in self.addresses():  # `add_peer` will start it
+            self._local.processes.setdefault(name, PeerProcess(name, self.folder, failpoints=self._failpoints))
+        return trap_set(self._local, ProcessTrap(self._local.process(name), point, occurrence), self._traps)
+
+    def _waiting_traps(self, name: str) -> list[ProcessTrap]:
+        return [trap for trap in self._traps if trap.process.name == name and not trap.has_struck()]
+
+    def _failpoints(self, name: str) -> list[str]:
+        return [trap.setting for trap in self._waiting_traps(name)]
+
+    def _down(self) -> dict[str, str]:
+        def why(process: PeerProcess) -> str:
+            if point := last_point(process):
+                return crashed_at(point)
+            return self._ended_by_test.get((process.name, process.log_start)) or process.last_words()
+
+        started = (process for process in self._local.processes.values() if process.log_file.exists())
+        return {process.name: why(process) for process in started if not process.is_running()}
+
+    def _report(self) -> list[str]:
+        """Return the lines for the report of a failed test: which peers were down when it failed, the errors with which
+        processes have exited, and where the log files are."""
+        down = self._down() if self._down_at_end is None else self._down_at_end
+        return [*down_lines(down), *self._log_lines()]
+
+    def _log_lines(self) -> list[str]:
+        return [*self._local.deaths(), f"logs of the processes: {self.folder / 'logs'}"]
+
+    async def __aenter__(self) -> Self:
+        await self._begin()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        __tracebackhide__ = True
+        self.end()
+        if error is None:
+            self._audit.results().check()
+
+    def __enter__(self) -> Self:
+        if trio.lowlevel.in_trio_run():
+            raise RuntimeError("in an async test, write `async with`")
+        trio.run(self._begin)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        __tracebackhide__ = True
+        self.end()
+        if error is None:
+            self._audit.results().check()
+
+    async def _begin(self) -> None:
+        clock = trio.lowlevel.current_clock()
+        # A mock clock that jumps only after some idle time leaves the peers that time to answer.
+        is_mocked = isinstance(clock, MockClock) and not clock.rate and clock.autojump_threshold in (0, inf)
+        if isinstance(clock, VirtualClock) or is_mocked:
+            raise WrongCall(
+                "real processes cannot run in the virtual time of `world`, `shardkv_sim` or a mock clock that "
+                "jumps at once or never: the fixture shardkv_both runs one test on real and on simulated peers"
+            )
+        self._down_at_end, self._failing = None, {}
+        self._ends_with_test = True
+        try:
+            if (self.folder / MANIFEST_FILE).exists():  # the peers of a new cluster have nothing to recover yet
+                self._audit.open()
+            if self._allows_cuts:
+                with self._local.locked():
+                    self._local.prepare(self.layout)
+                self._cut_file = CutFile(self.folder)
+                self._cut(Cuts())
+            await self.up(self.layout)
+            self._audit.open()
+        except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
+            self.end()
+            raise
+
+    def end(self) -> None:
+        """End all processes with `kill -9`. Does nothing if there are none."""
+        # No event loop here: after a timeout has broken one off, Trio may be unable to run another.
+        try:
+            if self._down_at_end is None:
+                self._down_at_end = self._down()
+        finally:
+            left = self._kill_processes()
+            self._audit.close()
+            if self._cut_file is not None:
+                self._cut_file.close()
+                self._cut_file, self._cuts, self._disk_faults = None, Cuts(), {}
+            for database in self.folder.glob(f"{PEER_PREFIX}*/*/"):
+                release_reserve(database)
+        if left:
+            raise ProcessError(f"still there {KILL_S:.0f} s after kill -9: {', '.join(sorted(left))}")
+
+    def _kill_processes(self) -> set[str]:
+        """Kill the peers, including those that a command has added. Return the names of any that are left."""
+        in_folder = peers_in(self.folder) if self._owns_folder else []
+        left = kill_peers([*self._local.processes.values(), *in_folder])
+        if self._watchdog is not None:
+            self._watchdog.dismiss()
+        self._watchdog, self._owns_folder = None, False
+        return left
+
+
+def _progress_in(status: PeerStatus) -> Progress:
+    voters = tuple(peer_name(status["gid"], peer) for peer, votes, *_ in status.get("members", ()) if votes)
+    indexes = status["commit"], status["flushed"][1], status["last"][1]
+    recovering, voters = status["mode"] == "recovering", voters or (status["name"],)
+    short = ([status["peer"]] if status["no_space"] else []) + status.get("short_followers", [])
+    no_space = tuple(peer_name(status["gid"], peer) for peer in short)
+    return Progress(status["role"], status["term"], *indexes, recovering, voters, no_space)

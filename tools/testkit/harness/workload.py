@@ -1,0 +1,395 @@
+"""This module has the clients of `Cluster.workload`. They use a cluster while a test injects faults, and then check what
+they saw.
+
+Each shard has one key. Each client has a task for each key, so a group that is down holds up only its own shards. One
+client never writes: a writer soon leaves a leader that is cut off, and would not see the stale values that it serves.
+For the same reason every controller is asked for the configuration, and not only the newest leader.
+
+A put returns the key's new version. So a write that is lost or applied twice shows even after it was overwritten.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from itertools import count
+from random import Random, SystemRandom
+from typing import Any, Protocol
+
+import trio
+
+from shardkv.client.api import Client
+from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.router import QUERY, QUERY_FIELDS, Routing, routing_of
+from shardkv.codes import Code
+from shardkv.config import shard_of
+from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable, leaves
+from shardkv.raftlog.net.base import CallFailed
+from shardkv.replies import decode_reply
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.inspect.words import clock, named
+from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.harness.shard_mover import ShardMover
+from shardkv.tools.testkit.history.history import FOREVER, History, Op
+from shardkv.tools.testkit.history.linearizability import judge
+from shardkv.tools.testkit.history.search import SHOWN
+
+CLIENTS = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
+"""This gives the name of each client, and which fraction of its operations are puts. The other operations are gets."""
+OPERATIONS_PER_S = 100
+"""All clients together do about this many operations per second, if the cluster answers at once."""
+DEADLINE_S = 10.0
+PAUSE_S = 0.1
+"""The clients wait this many seconds between two reads of the configuration, and before they repeat a failed operation."""
+NOTHING = "no operation of the workload succeeded"
+
+
+class Target(Protocol):
+    """This protocol lists the parts of a test's `Cluster` that `checking_clients` needs. That function runs clients in
+    the background while the test injects faults, and checks their answers."""
+
+    _faults: FaultLog
+    _service: bool
+    _has_ended: bool
+    _settling: int
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]: ...
+
+    def client(self, **options: Any) -> Any: ...
+
+    def controller_client(self) -> ControllerClient: ...
+
+    def _active_faults(self) -> list[str]: ...
+
+
+class CheckingClients:
+    """These clients read and write keys in the background and record the answers, so that they can be checked afterwards. A
+    test gets them from `async with cluster.workload() as load`."""
+
+    def __init__(self, cluster: Target, clients: dict[str, Client]) -> None:
+        self.succeeded = 0
+        """The number of gets and puts that have succeeded inside the block so far."""
+        self._any_succeeded = False
+        """Whether an operation that began in the block has succeeded, even if only after the block's end."""
+        self.history = History()
+        """This records all gets and puts with their results. Their times are in seconds since the workload began."""
+        self._cluster, self._clients = cluster, clients
+        self._began, self._began_wall_s = trio.current_time(), time.time()
+        self._keys: list[bytes] = []
+        self._values = count(1)
+        self._newest: tuple[Routing, Op] | None = None
+        """This holds the newest configuration that any controller has returned, and the first read that returned it."""
+        self._went_back: tuple[Op, ...] = ()
+        """If a read has returned an older configuration than an earlier read, this holds the first such pair of reads."""
+        self._went_empty: tuple[Op, ...] = ()
+        """Likewise, if the later read found no configuration at all. That is correct if a rebuild follows."""
+        self._mover: ShardMover | None = None
+        self._changes_in_block = 0
+        self._waits_for: set[int | None] = set()
+        """These are the shards that have not yet answered the operations at the workload's beginning or end. None stands
+        for the read of the configuration."""
+        self._stopping, self._stopped = trio.Event(), trio.Event()
+
+    @property
+    def changes(self) -> int:
+        """Return how many of the shard moves of `reconfigure=True` were acknowledged so far, up to the block's end."""
+        if self._mover is None or self._stopping.is_set():
+            return self._changes_in_block
+        return self._mover.acknowledged
+
+    def _now(self) -> float:
+        return trio.current_time() - self._began
+
+    async def _operate(self, client: str, op: str, key: bytes) -> bool:
+        """Let the named client do one "get" or "put" on `key`, and record the operation and its result, to be checked for
+        linearizability later. Return whether it got a definite answer: success, or that the key does not exist."""
+        kv, value = self._clients[client], b"%d" % next(self._values) if op == "put" else None
+        number = self.history.begin(client, op, key, self._now(), value=value)
+        result, version = "ok", None
+        try:
+            if value is None:
+                value, version = await kv.get(key)
+            else:
+                version = await kv.put(key, value)
+        except NoKey:
+            result = "no key"
+        except Maybe:
+            result = "maybe"
+        except (Unavailable, Refused):
+            result = "failed"
+        self.history.end(number, self._now(), result, value=value, version=version)
+        return result in ("ok", "no key")
+
+    async def _read_configuration(self) -> bool:
+        """Ask every controller for the configuration, and note if one returns an older configuration than was read before.
+        Return whether any controller has answered."""
+        rpc, answers = self._clients["reader"]._router.rpc, []
+
+        async def ask(name: str, address: str) -> None:
+            before, start = self._newest, self._now()
+            with suppress(CallFailed):
+                reply = decode_reply(await rpc.call(address, QUERY, [None], gid=0, timeout_s=ATTEMPT_S), QUERY_FIELDS)
+                if reply.code is Code.OK:
+                    answers.append(routing := routing_of(reply))
+                    description = f"configuration {routing.current.num}"
+                    read = Op(
+                        "reader", "query", name.encode(), start=start, end=self._now(), result="ok", answer=description
+                    )
+                    self._note_configuration(routing, read, before)
+
+        async with trio.open_nursery() as nursery:
+            for name, address in self._cluster.addresses(0).items():
+                nursery.start_soon(ask, name, address)
+        return bool(answers)
+
+    def _note_configuration(self, routing: Routing, read: Op, before: tuple[Routing, Op] | None) -> None:
+        """Compare the answer to `read` with `before`, the newest answer that was known when the read began."""
+        if before is not None and _contradicts(routing, before[0]):
+            if routing.current.num:
+                self._went_back = self._went_back or (before[1], read)
+            else:
+                self._went_empty = self._went_empty or (before[1], read)
+        if self._newest is None or routing.age > self._newest[0].age:
+            self._newest = routing, read
+
+    def _step_back(self) -> tuple[Op, ...]:
+        """Return two reads that show the configuration going back, or () if it did not."""
+        was_rebuilt = self._newest is not None and self._newest[0]._epoch > 0
+        return self._went_back if was_rebuilt else self._went_back or self._went_empty
+
+    async def _work(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
+        """Let each background client get and put the test keys, one in each shard, until `_finish` tells them to stop.
+        Meanwhile, keep reading the configuration from the controllers.
+
+        Each client does at least one operation on each key, and finishes any that it has begun. `rng` chooses the
+        operations and the pauses, and `task_status` is told when the clients have been started.
+        """
+        mean_pause_s = len(CLIENTS) * len(self._keys) / OPERATIONS_PER_S
+
+        async def use(client: str, key: bytes) -> None:
+            while True:
+                answered = await self._operate(client, "put" if rng.random() < CLIENTS[client] else "get", key)
+                self._any_succeeded |= answered
+                if answered and not self._stopping.is_set():
+                    self.succeeded += 1
+                if await self._stops_within(rng.uniform(0, 2 * mean_pause_s)):
+                    return
+
+        async with trio.open_nursery() as nursery:
+            for key in self._keys:
+                for client in CLIENTS:
+                    nursery.start_soon(use, client, key)
+            task_status.started()
+            while not await self._stops_within(PAUSE_S):
+                await self._read_configuration()
+        self._stopped.set()
+
+    async def _stops_within(self, seconds: float) -> bool:
+        with trio.move_on_after(seconds):
+            await self._stopping.wait()
+        return self._stopping.is_set()
+
+    async def _until_answered(self, shard: int | None, *steps: Callable[[], Awaitable[bool]]) -> None:
+        self._waits_for.add(shard)
+        for step in steps:
+            while not await step():
+                await trio.sleep(PAUSE_S)
+        self._waits_for.remove(shard)
+
+    async def _on_all_keys(self, *steps: tuple[str, str]) -> None:
+        """Do the `steps` in order on each of the test keys, of which there is one in each shard, and repeat each step
+        until it is answered. A step is a client's name and "get" or "put".
+
+        Meanwhile the configuration is read twice, so that the second round can reveal a controller that answers with an
+        older configuration than the first round found.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._until_answered, None, self._read_configuration, self._read_configuration)
+            for shard, key in enumerate(self._keys):
+                nursery.start_soon(self._until_answered, shard, *(partial(self._operate, *step, key) for step in steps))
+
+    async def _prepare(self, prefix: bytes) -> None:
+        """Choose one test key in each shard, beginning with `prefix`, then write it and read it back. This happens before
+        the test injects faults, so that the checks can notice if even the first fault loses an acknowledged write."""
+        await self._until_answered(None, self._read_configuration)
+        assert self._newest is not None
+        shards, numbers = len(self._newest[0].current.shards), count()
+        keys: dict[int, bytes] = {}
+        while len(keys) < shards:
+            key = b"%s/%d" % (prefix, next(numbers))
+            keys.setdefault(shard_of(key, shards), key)
+        self._keys = [keys[shard] for shard in range(shards)]
+        await self._on_all_keys(("client-1", "put"), ("client-2", "get"), ("reader", "get"))
+
+    async def _begin(self, nursery: trio.Nursery, prefix: bytes, limit_s: float, reconfigure: bool) -> None:
+        """Prepare the keys, and start the background clients. Raise `ClusterError` if the cluster does not answer."""
+        __tracebackhide__ = True
+        with trio.move_on_after(limit_s):
+            await self._prepare(prefix)
+        if silent := self._unanswered(limit_s):
+            raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
+        rng = Random(SystemRandom().getrandbits(64))  # a world seeds this too
+        if reconfigure:
+            self._mover = ShardMover(self._cluster.controller_client(), rng, lambda: self._cluster._settling > 0)
+            nursery.start_soon(self._mover.run, self._stopping)
+            with trio.move_on_after(limit_s):  # no error: the block may end the fault that holds the change up
+                await self._mover.under_way.wait()
+        await nursery.start(self._work, rng)
+
+    async def _finish(self, limit_s: float) -> str:
+        """Stop the background clients, and do the last operations. Return what did not end within `limit_s`, or "".
+
+        After the last move, each key is read, which reveals a lost write. It is then written and read again by other
+        clients, which reveals a stale read.
+        """
+        self._changes_in_block = self.changes
+        self._stopping.set()
+        if self._mover is not None:
+            with trio.move_on_after(limit_s):
+                await self._mover.finished.wait()
+            if not self._mover.finished.is_set():
+                return f"{self._mover.obstacle} within {limit_s:g} s"
+        self._waits_for = {None, *range(len(self._keys))}  # if the time runs out now, none of them was checked
+        with trio.move_on_after(limit_s):
+            await self._stopped.wait()
+            await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
+        return self._unanswered(limit_s)
+
+    def _check_finished(self, unfinished: str) -> None:
+        """Raise `AssertionError` if an answer was wrong, nothing succeeded, or `_finish` has left something `unfinished`.
+        Add a remark about what succeeded only after the block."""
+        __tracebackhide__ = True
+        wrong, remarks = self._violations(), self._cluster._faults.remarks
+        if not self._any_succeeded:
+            wrong.append(f"{NOTHING} in its block: give the cluster time to serve there")
+        elif not self.succeeded:
+            remarks.append("the workload's operations succeeded only after its block: give them time inside it")
+        if self._mover is not None:
+            remarks += self._mover.remarks
+            if self._mover.acknowledged and not self.changes:
+                remarks.append("the workload's shard moves ended only after its block: give them time inside it")
+        if unfinished:
+            wrong.append(f"the workload could not finish its checks: {unfinished}. {_advice(self._cluster)}")
+        if wrong:
+            raise AssertionError("\n".join(wrong))
+
+    def _check_interrupted(self, error: BaseException) -> None:
+        """Check the answers that the background clients have got so far, when `error` has ended the test's `async with
+        cluster.workload()` block early. Raise `AssertionError` if they are wrong, or if the block was cancelled before
+        any operation succeeded, and otherwise add a remark to the test's summary.
+
+        The check is needed because the test may still pass: it may catch the error, or be cancelling a task.
+        """
+        __tracebackhide__ = True
+        is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
+        wrong = self._violations()
+        if is_cancelled and not self._any_succeeded:
+            wrong.append(f"{NOTHING} before it was cancelled")
+        if wrong:
+            raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
+        how = f"{type(leaves(error)[0]).__name__} ended the workload after {self.succeeded} operations"
+        self._cluster._faults.remarks.append(
+            f"{how}: their answers were right, but the keys were not read again at the end"
+        )
+        if self._mover is not None and not self._mover.finished.is_set():
+            self._cluster._faults.remarks.append("the workload's changes of the configuration were not checked")
+
+    def _unanswered(self, limit_s: float) -> str:
+        """Return a sentence for an error message that names the shards or controllers that have not answered, or "" if
+        all have. This refers to the round of operations that the background clients do on every shard when they begin,
+        and again when they end. `limit_s` is the time that was allowed for the round, and only appears in the sentence."""
+        shards = [shard for shard in self._waits_for if shard is not None]
+        parts = ["the controllers"] if None in self._waits_for else []
+        if shards:
+            parts.append(named("shard", shards))
+        return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
+
+    def _violations(self) -> list[str]:
+        """Check the recorded answers, and return a description of each violation: a history that is not linearizable, or a
+        configuration that went back. The offending operations are also added to the test's timeline."""
+        violations = [] if self._mover is None else [*self._mover.violations]
+        step_back = self._step_back()
+        offending = [*step_back]
+        if (verdict := judge(self.history)).failed:
+            worst = verdict.failed[0]
+            offending += dict.fromkeys(
+                (*worst.conflict[:SHOWN], *worst.stuck[:1]) if worst.verdict == "illegal" else ()
+            )
+            what = "is not linearizable: a read was stale, or a write was lost or applied twice"
+            violations.append(
+                f"the history {what if worst.verdict == 'illegal' else 'is too hard to check'}\n{verdict}"
+            )
+        if step_back:
+            violations.append(
+                "\n  ".join(["the configuration went back, or changed under its number:", *map(str, step_back)])
+            )
+        for op in offending:
+            sent_ms, end_ms = (int(1000 * (self._began_wall_s + at)) for at in (op.start, _last_seen(op)))
+            words = str(op).removeprefix(f"{op.client}: ").removesuffix(op._times())
+            self._cluster._faults.events.append((end_ms, op.client, f"OFFENDING: {words}(sent at {clock(sent_ms)})"))
+        return violations
+
+
+def _advice(cluster: Target) -> str:
+    """Say where to look for the reason why the cluster does not serve."""
+    if faults := cluster._active_faults():
+        return f"Still in force: {', '.join(faults)}. If that is the cause, end it inside the block"
+    return "All peers run, and no fault that was injected through the cluster is in force, so this may be a bug"
+
+
+def _last_seen(op: Op) -> float:
+    return op.start if op.end == FOREVER else op.end
+
+
+def _contradicts(later: Routing, earlier: Routing) -> bool:
+    """Return whether the configuration that was read `later` is older than the one read `earlier`, or differs from it
+    under the same number.
+
+    Answers with different epochs (generation numbers of the controllers) never count as a contradiction. After lost
+    controllers were replaced, the old ones may come back with an old configuration, and clients ignore them.
+    """
+    if later._epoch != earlier._epoch:
+        return False
+    return later.age < earlier.age or (later.age == earlier.age and later.current.shards != earlier.current.shards)
+
+
+@asynccontextmanager
+async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -> AsyncIterator[CheckingClients]:
+    """Run clients that read and write one key in each shard of `cluster` during the `async with` block, while a test
+    injects faults. At the end of the block, raise `AssertionError` if their answers were wrong, for example not
+    linearizable. This implements `Cluster.workload`. The cluster has `limit_s` seconds to answer at the beginning, and
+    again at the end."""
+    __tracebackhide__ = True
+    if type(limit_s) not in (int, float) or not limit_s > 0:
+        raise WrongCall(f"limit_s={limit_s!r}: it must be a number of seconds above 0")
+    if type(reconfigure) is not bool:
+        raise WrongCall(f"reconfigure={reconfigure!r}: it must be True or False")
+    if cluster._has_ended or not cluster._service:
+        raise WrongCall("a workload needs a running cluster with controllers and the key/value service")
+    lines = cluster._faults.lines
+    lines.append(begins := "the workload begins")
+    prefix = b"workload-%d" % lines.count(begins)
+    async with AsyncExitStack() as stack:
+        clients = {}
+        for name in CLIENTS:
+            made = cluster.client(deadline_s=DEADLINE_S)  # that of `start_cluster` needs no `async with`
+            clients[name] = made if isinstance(made, Client) else await stack.enter_async_context(made)
+        load, error = CheckingClients(cluster, clients), None
+        try:
+            async with trio.open_nursery() as nursery:
+                await load._begin(nursery, prefix, limit_s, reconfigure)
+                yield load
+                lines.append("the workload ends, and checks all keys")
+                unfinished = await load._finish(limit_s)
+                nursery.cancel_scope.cancel()
+        except BaseExceptionGroup as group:
+            error = group.exceptions[0] if len(group.exceptions) == 1 else group  # as the test has raised it
+        except trio.Cancelled as cancelled:
+            error = cancelled
+        if error is not None:
+            load._check_interrupted(error)
+            raise error
+    load._check_finished(unfinished)

@@ -1,0 +1,104 @@
+"""Reads what Clojure prints: EDN, and the forms beside it that Jepsen's errors contain, such as `#"regex"` and
+`#object[...]`. Libraries for EDN refuse those.
+
+Keywords become text without the colon, vectors and lists become tuples. Tags and metadata are ignored.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from fractions import Fraction
+from typing import Any
+
+from shardkv.tools.testkit.history.history import DEPTH_MAX, TOO_DEEP, BadHistory, frozen
+
+TOKEN = re.compile(
+    r"""(?P<skip>[\s,]+|;[^\n]*)"""
+    r"""|(?P<open>\#\{|\#::?[^\s{}]*\s*\{|[\[({])|(?P<close>[\])}])"""
+    r"""|(?P<text>"(?:[^"\\]|\\.)*+")"""
+    r"""|(?P<printed>\#"(?:[^"\\]|\\.)*+"|\#<[^\n]{0,1000}?>(?=[\s,\])}]|$))"""
+    r"""|(?P<discard>\#_|\^)|(?P<tag>\#(?:[A-Za-z][\w./*+!?<>=$-]*|['=]))"""
+    r"""|(?P<atom>\\(?:\w+|\S)|[^\s,;()\[\]{}"]+)""",
+    re.DOTALL,
+)
+CLOSES = {"(": ")", "[": "]", "{": "}"}
+INTEGER, DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(\.\d*)?([eE][+-]?\d+)?M?")
+RATIO = re.compile(r"[+-]?\d+/[1-9]\d*")
+CONSTANTS = {"nil": None, "true": True, "false": False, "##Inf": float("inf"), "##-Inf": -float("inf")}
+DISCARD = object()
+"""Stands before a value that is left out."""
+
+
+def read_edn(text: str) -> Iterator[Any]:
+    """Read all values of a text. Raises `BadHistory`, which names the line."""
+    place = 0
+    outer: list[tuple[str, list[Any]]] = []
+    items: list[Any] = []
+    try:
+        while place < len(text):
+            token = TOKEN.match(text, place)
+            if token is None:
+                raise ValueError(f"no EDN: {text[place : place + 20]!r}")
+            word = token[0]
+            match token.lastgroup:
+                case "open":
+                    outer.append((word, items))
+                    items = []
+                    if len(outer) > DEPTH_MAX:
+                        raise ValueError(TOO_DEEP)
+                case "close":
+                    if not outer or CLOSES[outer[-1][0][-1]] != word:
+                        raise ValueError(f"{word} closes nothing")
+                    opened, before = outer.pop()
+                    _add(before, _collection(opened, items))
+                    items = before
+                case "discard":
+                    items.append(DISCARD)
+                case "printed":
+                    _add(items, word)
+                case "text" | "atom":
+                    _add(items, _atom(word))
+            place = token.end()
+            if not outer and items and items[-1] is not DISCARD:
+                yield from items
+                items.clear()
+        if outer:
+            raise ValueError(f"{outer[-1][0][-1]} is not closed: is the file cut off?")
+    except ValueError as error:
+        raise BadHistory(f"line {text.count(chr(10), 0, place) + 1}: {error}") from error
+
+
+def _add(items: list[Any], value: Any) -> None:
+    if items and items[-1] is DISCARD:
+        items.pop()
+    else:
+        items.append(value)
+
+
+def _collection(opened: str, items: list[Any]) -> Any:
+    if opened == "#{":
+        return frozenset(map(frozen, items))
+    if opened[-1] != "{":
+        return tuple(items)
+    if len(items) % 2:
+        raise ValueError("a map has a key without a value")
+    keys = [frozen(key) for key in items[::2]]
+    if space := opened.strip("#:{ \t\r\n"):
+        keys = [f"{space}/{key}" if isinstance(key, str) and "/" not in key else key for key in keys]
+    return dict(zip(keys, items[1::2], strict=True))
+
+
+def _atom(word: str) -> Any:
+    if word[0] == '"':
+        return json.loads(word, strict=False)
+    if word in CONSTANTS:
+        return CONSTANTS[word]
+    if INTEGER.fullmatch(word):
+        return int(word.rstrip("N"))
+    if DECIMAL.fullmatch(word):
+        return float(word.rstrip("M"))
+    if RATIO.fullmatch(word):
+        return Fraction(word)
+    return word[1:] if word[0] == "\\" else word.lstrip(":")

@@ -1,0 +1,387 @@
+"""Histories: what clients asked, when, and what they were told.
+
+`docs/reference/history-format.md` describes the file format of `shardkv check`: one JSON object per line. `OPERATION` and
+`KEY_VALUE` are its fields. `shardkv.tools.testkit.history.history_file` reads a whole file, also one of Jepsen.
+
+The rules of keys with versions: a missing key has version 0. The first put gives it any version that is greater than
+all that the key ever had, and each further put adds 1.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import Any, Final
+
+FOREVER = float("inf")
+OPS = ("get", "put", "delete")
+"""The operations on keys with versions."""
+RESULTS = ("ok", "no key", "mismatch", "maybe", "failed")
+"""Their results."""
+OTHER_RESULTS = ("ok", "refused", "maybe", "failed")
+"""The results of all other operations."""
+
+
+class NotTold(Enum):
+    """The type of `NOT_TOLD`."""
+
+    NOT_TOLD = "not told"
+
+
+NOT_TOLD: Final = NotTold.NOT_TOLD
+"""Instead of an answer: nobody knows it, so it is not checked."""
+
+
+class BadHistory(ValueError):
+    """A line of a file is not an operation. The text names the line, and says what is wrong."""
+
+
+@dataclass(frozen=True, slots=True)
+class Op:
+    """One operation. `docs/reference/history-format.md` describes the fields. `end` is `FOREVER` if there was no answer.
+
+    `value` is what the operation takes, and `answer` what it returned. A "get" has what it returned in `value`, though.
+    """
+
+    client: str
+    op: str
+    key: bytes
+    value: Any = None
+    version: int | None = None
+    start: float = 0.0
+    end: float = FOREVER
+    result: str = "maybe"
+    now: int | None = None
+    happened: bool | None = None
+    answer: Any = NOT_TOLD
+
+    def __str__(self) -> str:
+        client = text_of(self.client)
+        asked = f"{text_of(self.op)} {text_of(self.key)}".rstrip()
+        if self.op == "put":
+            asked += f"={text_of(self.value)}"
+        elif self.op == "txn":
+            steps = self.value if self.answer is NOT_TOLD else self.answer
+            return f"{client}: {_steps(steps)} -> {self.result} {self._times()}"
+        elif self.op not in OPS and self.value is not None:
+            asked += f" {text_of(self.value)}"
+        if self.version is not None:
+            asked += f" if version {self.version}"
+        told = self.result
+        if self.result == "ok" and self.op == "get":
+            told = f"{text_of(self.value)}"
+        elif self.answer is not NOT_TOLD:
+            told = f"{text_of(self.answer)}"
+        if self.now is not None:
+            told += f", version {self.now}"
+        return f"{client}: {asked} -> {told} {self._times()}"
+
+    def _times(self) -> str:
+        return f"[{self.start:.4f}..{'never' if self.end == FOREVER else f'{self.end:.4f}'}]"
+
+
+class OpWithDroppedValue(Op):
+    """This marks an operation whose result was passed to `History.end` as `value` and was not recorded, because only a
+    "get" stores its result there."""
+
+    __slots__ = ()
+
+
+def _steps(steps: Any) -> str:
+    """The steps of a transaction: "r x [1, 2], append y 3"."""
+    parts = [step if isinstance(step, tuple) else (step,) for step in steps or ()]
+    return ", ".join(" ".join(text_of(part) for part in step if part is not None) for step in parts)
+
+
+def text_of(data: Any) -> str:
+    """A value in words: bytes as text, or in hex if they are no text. It has no control characters."""
+    match data:
+        case None:
+            return "nothing"
+        case bytes():
+            try:
+                text = data.decode()
+            except UnicodeDecodeError:
+                return "0x" + data.hex()
+            return text if text.isprintable() else "0x" + data.hex()
+        case str():
+            return data if data.isprintable() else json.dumps(data)
+        case tuple():
+            return f"[{', '.join(map(text_of, data))}]"
+        case frozenset():
+            return f"{{{', '.join(sorted(map(text_of, data)))}}}"
+    return str(data)
+
+
+def key_bytes(key: str | bytes) -> bytes:
+    """A key as bytes."""
+    return key.encode() if isinstance(key, str) else key
+
+
+def frozen(value: Any) -> Any:
+    """The same value, but hashable: tuples for lists, and frozensets for sets."""
+    match value:
+        case str() | bytes():
+            return value
+        case list() | tuple():
+            return tuple(map(frozen, value))
+        case Mapping():
+            return frozenset((frozen(key), frozen(item)) for key, item in value.items())
+        case AbstractSet():
+            return frozenset(map(frozen, value))
+    return value
+
+
+class History:
+    """A record of operations, written while they run. `begin` returns a number for `end`. An operation that never
+    ends has an unknown outcome."""
+
+    def __init__(self) -> None:
+        self._ops: list[Op] = []
+
+    def begin(
+        self,
+        client: str,
+        op: str,
+        key: str | bytes,
+        now: float,
+        *,
+        value: Any = None,
+        version: int | None = None,
+    ) -> int:
+        """A client has sent an operation at time `now`. `op` is its name, for example "put", and `value` is what it
+        takes. `version` is the condition of a put or delete."""
+        self._ops.append(Op(client, op, key_bytes(key), frozen(value), version, now))
+        return len(self._ops) - 1
+
+    def end(
+        self,
+        number: int,
+        now: float,
+        result: str = "ok",
+        *,
+        value: bytes | None = None,
+        version: int | None = None,
+        answer: Any = NOT_TOLD,
+    ) -> None:
+        """The answer has come at time `now`.
+
+        `result` is "ok", "refused" (the object did not allow it), "maybe" (the outcome is unknown) or "failed" (it had no
+        effect). `answer` is what the operation returned; without it, that is not checked.
+
+        An operation of a key/value store has "no key" or "mismatch" instead of "refused", and other arguments: `value` is
+        what a get has found, and `version` is the version that the answer named.
+        """
+        op = self._ops[number]
+        # The reply to a write may have an empty value.
+        is_told = value is not None and not (op.op in OPS and value in (b"", ""))
+        if op.op != "get" and is_told and answer is NOT_TOLD and frozen(value) != op.value:
+            op = OpWithDroppedValue(op.client, op.op, op.key, op.value, op.version, op.start, happened=op.happened)
+        self._ops[number] = replace(
+            op,
+            end=now,
+            result=result,
+            now=version,
+            value=value if op.op == "get" else op.value,
+            answer=frozen(answer),
+        )
+
+    def settle(self, number: int, happened: bool, version: int | None = None) -> None:
+        """The servers' logs tell whether an operation with an unknown outcome took effect, and with which version."""
+        self._ops[number] = replace(self._ops[number], happened=happened, now=version)
+
+    def __getitem__(self, number: int) -> Op:
+        return self._ops[number]
+
+    def __iter__(self) -> Iterator[Op]:
+        return iter(self._ops)
+
+    @property
+    def ops(self) -> list[Op]:
+        """All operations, in the order in which they started."""
+        return list(self._ops)
+
+
+# --- the file format ------------------------------------------------------------------------------------------------
+
+OPERATION = frozenset(("client", "op", "key", "key_hex", "value", "start", "end", "result", "happened", "answer"))
+"""The fields of an operation."""
+KEY_VALUE = (OPERATION | {"value_hex", "version", "now"}) - {"answer"}
+"""The fields of a "get", "put" or "delete"."""
+DEPTH_MAX = 100
+"""How deeply lists and maps may be nested."""
+TOO_DEEP = f"lists and maps are nested more than {DEPTH_MAX} deep"
+
+
+def _without_twins(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        twice = Counter(name for name, _ in pairs).most_common(1)[0][0]
+        raise BadHistory(f"the field {twice!r:.40} is there twice")
+    return found
+
+
+DECODER = json.JSONDecoder(object_pairs_hook=_without_twins)
+
+
+def check_depth(value: Any) -> None:
+    """Raise `BadHistory` if a value of JSON is nested too deeply."""
+    inner = [value]
+    for _ in range(DEPTH_MAX + 1):
+        if not (
+            lists := [one.values() if isinstance(one, dict) else one for one in inner if isinstance(one, dict | list)]
+        ):
+            return
+        inner = [item for items in lists for item in items]
+    raise BadHistory(TOO_DEEP)
+
+
+def to_line(op: Op) -> str:
+    """Write an operation as a line of the file format."""
+    row: dict[str, Any] = {"client": op.client, "op": op.op}
+    _put_bytes(row, "key", op.key)
+    if op.value is not None:
+        _put_bytes(row, "value", op.value) if op.op in OPS else row.update(value=_plain(op.value))
+    if op.version is not None:
+        row["version"] = op.version
+    answered = op.end != FOREVER
+    row |= {"start": op.start, "end": op.end if answered else None, "result": op.result if answered else None}
+    if op.now is not None:
+        row["now"] = op.now
+    if op.answer is not NOT_TOLD:
+        row["answer"] = _plain(op.answer)
+    if op.happened is not None:
+        row["happened"] = op.happened
+    return json.dumps(row, ensure_ascii=False)
+
+
+def _put_bytes(row: dict[str, Any], name: str, data: bytes) -> None:
+    try:
+        row[name] = data.decode()
+    except UnicodeDecodeError:
+        row[f"{name}_hex"] = data.hex()
+
+
+def _plain(value: Any) -> Any:
+    """A value for JSON. A set becomes a list, and bytes become text."""
+    match value:
+        case bytes():
+            return text_of(value)
+        case tuple():
+            return [_plain(item) for item in value]
+        case frozenset():
+            return sorted((_plain(item) for item in value), key=str)
+    return value
+
+
+def read_history(lines: Iterable[str], ops: Iterable[str] = OPS) -> Iterator[Op]:
+    """Read the operations of a file. Empty lines are skipped. `ops` are the names that operations may have; if there are
+    none, every name is allowed. Raises `BadHistory`."""
+    names = tuple(ops)
+    for number, line in enumerate(lines, 1):
+        if not line.strip():
+            continue
+        try:
+            row = DECODER.decode(line)
+            if not isinstance(row, dict):
+                raise BadHistory("no JSON object")
+            yield op_of(row, names)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise BadHistory(f"line {number}: {error}") from error
+
+
+def known_operation(name: object, ops: tuple[str, ...]) -> str:
+    """The name of an operation. Raises `BadHistory` if it is not one of `ops`."""
+    if not isinstance(name, str) or (ops and name not in ops):
+        raise BadHistory(f"op is one of {', '.join(ops) or 'your names'} for this model, not {name!r:.40}")
+    return name
+
+
+def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
+    """The operation in an object of the file format. Raises `ValueError`, also if a field would not be checked."""
+    kind = known_operation(row.get("op"), ops)
+    unknown = sorted(set(row) - (KEY_VALUE if kind in OPS else OPERATION))
+    if unknown:
+        raise BadHistory(f"unknown field {unknown[0]!r}")
+    start, end = _time(row, "start"), row.get("end")
+    end = FOREVER if end is None else _time(row, "end")
+    if end < start:
+        raise BadHistory(f"it ends at {end} before it starts at {start}")
+    result = "maybe" if row.get("result") is None else row["result"]
+    results = RESULTS if kind in OPS else OTHER_RESULTS
+    if result not in results:
+        raise BadHistory(f"result is one of {', '.join(results)}, not {result!r:.40}")
+    happened = row.get("happened")
+    if happened not in (None, True, False):
+        raise BadHistory("happened is true, false or null")
+    _check_outcome(row, kind, result, end)
+    result = "maybe" if end == FOREVER and happened else result
+    client, key = str(row.get("client", "")), _bytes(row, "key")
+    if kind not in OPS:
+        value, answer = frozen(row.get("value")), frozen(row.get("answer", NOT_TOLD))
+        return Op(client, kind, key or b"", value, None, start, end, result, None, happened, answer)
+    if key is None:
+        raise BadHistory("there is no key")
+    value = _bytes(row, "value")
+    if value is None and (kind == "put" or (kind, result) == ("get", "ok")):
+        raise BadHistory(f"a {kind} needs a value")
+    if (kind, result) in (("get", "mismatch"), ("get", "maybe")) and end != FOREVER:
+        raise BadHistory(f"the result of a get is not {result!r}")
+    return Op(client, kind, key, value, _count(row, "version"), start, end, result, _count(row, "now"), happened)
+
+
+def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> None:
+    """Refuse what contradicts the result, or says nothing without one."""
+    given = {name.removesuffix("_hex") for name, value in row.items() if value is not None}
+    if end == FOREVER and result not in ("maybe", "failed") and not row.get("happened"):
+        raise BadHistory(f"the result is {result!r}, but there is no end: without one, the answer cannot be checked")
+    filled = {name.removesuffix("_hex") for name, value in row.items() if value}  # others write all fields of a struct
+    told = (filled if end == FOREVER else given) & {"answer", "now", *(("value",) if kind == "get" else ())}
+    if told and "result" not in given and "happened" not in given:
+        raise BadHistory(
+            f'there is no result, so {min(told)} would not be checked: add "result": "ok" if it is the answer'
+        )
+    if row.get("happened") is not None and result != "maybe" and row["happened"] != (result == "ok"):
+        raise BadHistory(f"happened contradicts the result {result!r}")
+    if kind == "get" and "version" in filled and row["version"] != row.get("now"):
+        raise BadHistory("a get has no condition, so version would not be checked: put what it found into now")
+    if kind == "get" and result == "no key" and filled & {"value", "now"}:
+        raise BadHistory("a get that found no key has no value and no version")
+    if kind == "delete" and "value" in filled:
+        raise BadHistory("the value of a delete would not be checked: leave it out")
+
+
+def _time(row: dict[str, Any], name: str) -> float:
+    found = row.get(name)
+    if isinstance(found, bool) or not isinstance(found, int | float):
+        raise BadHistory(f"{name} is a number of seconds, not {found!r:.40}")
+    if not abs(found) < FOREVER:
+        raise BadHistory(f"{name} is {found}")
+    return float(found)
+
+
+def _count(row: dict[str, Any], name: str) -> int | None:
+    found = row.get(name)
+    if found is None:
+        return None
+    if isinstance(found, bool) or not isinstance(found, int) or found < 0:
+        raise BadHistory(f"{name} is an integer from 0 on, not {found!r:.40}")
+    return found
+
+
+def _bytes(row: dict[str, Any], name: str) -> bytes | None:
+    found = row.get(name)
+    if (digits := row.get(f"{name}_hex")) is not None:
+        data = bytes.fromhex(digits if isinstance(digits, str) else "?")
+        if found is not None and str(found).encode() != data:
+            raise BadHistory(f"{name} and {name}_hex differ")
+        return data
+    if found is None:
+        return None
+    if not isinstance(found, str):
+        raise BadHistory(f"{name} is text, not {found!r:.40}")
+    return found.encode()

@@ -1,0 +1,139 @@
+"""Reads a file with a history, in whatever form it has. The content decides, not the name."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+import zlib
+from collections.abc import Iterator
+from io import SEEK_END, BytesIO
+from typing import IO, Any, NamedTuple
+
+from shardkv.tools.testkit.history.edn import read_edn
+from shardkv.tools.testkit.history.history import (
+    DECODER,
+    DEPTH_MAX,
+    NOT_TOLD,
+    TOO_DEEP,
+    BadHistory,
+    Op,
+    check_depth,
+    op_of,
+    text_of,
+)
+from shardkv.tools.testkit.history.jepsen import Events
+from shardkv.tools.testkit.history.models import is_ours
+from shardkv.tools.testkit.history.search import Model
+from shardkv.user_files import text_lines
+
+BYTES_MAX = 1 << 30
+"""The size of a history, also after it is unpacked."""
+TOO_LARGE = "a history has at most 1 GiB: divide it by keys"
+JSON = re.compile(r'\s*(\[\s*)?\{\s*"')
+EDN = re.compile(r"\s*([;#^(]|\[\s*[\]{#;^]|\{\s*[^\s\"}])")
+TABLE = re.compile(r".*\s:(invoke|ok|fail|info)\s+:")
+SPACE = re.compile(r"[\s,]*")
+
+
+class Read(NamedTuple):
+    """The operations of a file, and a line for each thing in it that was not used."""
+
+    ops: list[Op]
+    notes: list[str]
+
+
+def text_in(file: IO[bytes]) -> str:
+    """The text of a file, which may be packed with gzip. Raises `BadHistory` if it is too large, `BadText` and `OSError`."""
+    return "\n".join(text_lines(BytesIO(_unpacked(file)), BYTES_MAX, BYTES_MAX))
+
+
+def _unpacked(file: IO[bytes]) -> bytes:
+    if file.seekable():
+        begin, size = file.tell(), file.seek(0, SEEK_END)
+        file.seek(begin)
+        if size - begin > BYTES_MAX:
+            raise BadHistory(TOO_LARGE)
+    data = _limited(file)
+    if data[:2] != b"\x1f\x8b":
+        return data
+    try:
+        return _limited(gzip.GzipFile(fileobj=BytesIO(data)))
+    except (EOFError, zlib.error) as error:
+        raise OSError(f"it is packed with gzip, and cut off or damaged ({error})") from error
+
+
+def _limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
+    parts, size = [], 0
+    while part := file.read(1 << 20):
+        parts.append(part)
+        if (size := size + len(part)) > BYTES_MAX:
+            raise BadHistory(TOO_LARGE)
+    return b"".join(parts)
+
+
+def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
+    """Read our format or Jepsen's, as JSON or EDN. Raises `BadHistory`."""
+    if not JSON.match(text) and EDN.match(text):
+        return _of_jepsen(Events(read_edn(text), model, by_key=by_key), model)
+    if not JSON.match(text) and TABLE.match(text[:200]):
+        raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
+    rows = list(_json_rows(text))
+    if rows and "type" in rows[0][1] and "op" not in rows[0][1]:
+        return _of_jepsen(Events((row for _, row in rows), model, by_key=by_key), model)
+    ops = []
+    for place, row in rows:
+        try:
+            ops.append(_used_whole(op_of(row, model.ops), model))
+        except ValueError as error:
+            raise BadHistory(f"{place}: {error}") from error
+    notes = ["--by-key is for histories of Jepsen: here the field key counts"] if by_key else []
+    return Read(ops, notes + _left_out(ops, model))
+
+
+def _left_out(ops: list[Op], model: Model) -> list[str]:
+    return [f"not checked: {words}" for words in dict.fromkeys(map(model._left_out, ops)) if words]
+
+
+def _used_whole(op: Op, model: Model) -> Op:
+    if not is_ours(model):
+        return op
+    if op.op in model._without_value and op.value not in (None, op.answer) and (op.value or op.answer is NOT_TOLD):
+        raise BadHistory(f"a {op.op} takes no value, so that would not be checked: put what it returned into answer")
+    return model._from_file(op)
+
+
+def _of_jepsen(events: Events, model: Model) -> Read:
+    notes = _left_out(events.ops, model)
+    if events.left_out:
+        notes.append(f"not checked: the events of {_some(events.left_out)}, which are no operations of this model")
+    if events.unused:
+        notes.append(f"fields that were not looked at: {_some(events.unused)}")
+    return Read(events.ops, notes)
+
+
+def _some(names: set[str]) -> str:
+    return ", ".join(f"{text_of(name):.40}" for name in sorted(names)[:10]) + (" and more" if len(names) > 10 else "")
+
+
+def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    """All objects with their places: one on each line, each on several lines, or all in arrays."""
+    at, line, counted = 0, 1, 0
+    while (space := SPACE.match(text, at)) and (begin := space.end()) < len(text):
+        line, counted = line + text.count("\n", counted, begin), begin
+        try:
+            found, at = DECODER.raw_decode(text, begin)
+            if text.count("[", begin, at) + text.count("{", begin, at) > DEPTH_MAX:
+                check_depth(found)
+        except json.JSONDecodeError as error:
+            place = error.lineno if text[begin] == "[" or text[begin : begin + 2] == "{\n" else line
+            raise BadHistory(f"line {place}: no JSON: {error.msg}") from error
+        except RecursionError as error:
+            raise BadHistory(f"line {line}: {TOO_DEEP}") from error
+        except ValueError as error:
+            raise BadHistory(f"line {line}: {error}") from error
+        for number, row in enumerate(found if isinstance(found, list) else (found,), 1):
+            where = f"item {number} of the array at line {line}" if isinstance(found, list) else f"line {line}"
+            if not isinstance(row, dict):
+                raise BadHistory(f"{where}: no JSON object")
+            yield where, row

@@ -1,0 +1,163 @@
+"""Makes operations of the events in a history of Jepsen.
+
+{:type :invoke, :f :write, :value 3, :process 0, :time 12345}
+{:type :ok, :f :write, :value 3, :process 0, :time 23456}
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+from shardkv.tools.testkit.history.edn import read_edn
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, BadHistory, Op, frozen, known_operation, text_of
+from shardkv.tools.testkit.history.linearizability import VersionedModel
+from shardkv.tools.testkit.history.models import is_ours
+from shardkv.tools.testkit.history.search import Model
+
+EVENTS = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
+"""The types of events, and the results that they stand for."""
+USED = frozenset(("type", "f", "value", "process", "time", "key", "index", "error", "exception", "node"))
+"""The fields that are read, and those that are known to say nothing about an answer."""
+OURS = frozenset(("answer", "result", "version", "now", "happened"))
+"""In our own format these say what happened. An event with one of them would be checked only in part."""
+
+Event = dict[Any, Any]
+
+
+def read_jepsen(text: str, model: Model, *, by_key: bool = False) -> list[Op]:
+    """Read the operations of a `history.edn`. See `Events`."""
+    return Events(read_edn(text), model, by_key=by_key).ops
+
+
+class Events:
+    """The operations in these events, or lists of events. `model` says how they are called. With `by_key` each value is
+    [KEY, VALUE], as `jepsen.independent` writes it. Raises `BadHistory`."""
+
+    def __init__(self, forms: Iterable[Any], model: Model, *, by_key: bool = False) -> None:
+        self.ops: list[Op] = []
+        """In the order of the file."""
+        self.left_out: set[str] = set()
+        """The processes that are no clients, besides the nemesis."""
+        self.unused: set[str] = set()
+        """The fields that were not looked at."""
+        self._model = model
+        self._by_key = by_key
+        self._running: dict[str, int] = {}
+        self._clients, self._keys, self._values = _Names(), _Names(), _Names()
+        events = [event for form in forms for event in (form if isinstance(form, tuple | list) else (form,))]
+        for number, event in enumerate(events, 1):
+            if not isinstance(event, dict) or not isinstance(kind := event.get("type"), str) or kind not in EVENTS:
+                raise BadHistory(f"event {number} has no :type of {', '.join(EVENTS)}: {text_of(frozen(event)):.80}")
+        clients = [(number, event) for number, event in enumerate(events, 1) if event.get("process") != "nemesis"]
+        for (number, event), time in zip(clients, _times([event for _, event in clients]), strict=True):
+            try:
+                self._event(event, time)
+            except ValueError as error:
+                raise BadHistory(f"event {number}: {error}") from error
+
+    def _event(self, event: Event, time: float) -> None:
+        process, ops = frozen(event.get("process", 0)), self._model.ops
+        client, invoked = self._clients.of(process), event["type"] == "invoke"
+        name = event.get("f", ops[0] if len(ops) == 1 else None)  # histories for Elle may leave it out
+        is_foreign = event["type"] == "info" or (ops and name not in ops)
+        if is_foreign and not isinstance(process, int) and client not in self._running:
+            self.left_out.add(client)
+            return
+        name = known_operation(name, ops)
+        if event["type"] == "ok" and (ours := OURS.intersection(event)):
+            raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")
+        self.unused.update(map(text_of, event.keys() - USED))
+        key, value = self._key_and_value(event, name)
+        if invoked:
+            self._running[client] = len(self.ops)
+            self.ops.append(Op(client, name, key or b"", self._taken(name, value), start=time))
+            return
+        if client not in self._running:
+            raise BadHistory(f"process {text_of(client)} has not begun what ends here")
+        place = self._running.pop(client)
+        op = self.ops[place]
+        if op.op != name or (op.key and key not in (None, op.key)):
+            raise BadHistory(f"process {text_of(client)} has begun another operation, or on another key: {op}")
+        if time < op.start:
+            raise BadHistory("its :time is before that of its :invoke")
+        ended = self._ended(replace(op, key=key or op.key), EVENTS[event["type"]], time, value)
+        self.ops[place] = self._model._from_file(ended) if is_ours(self._model) else ended
+
+    def _key_and_value(self, event: Event, name: str) -> tuple[bytes | None, Any]:
+        value = frozen(event.get("value"))
+        parts = [frozen(event["key"])] if "key" in event else []
+        is_pair = isinstance(value, tuple) and len(value) == 2
+        is_answer = event["type"] == "ok" and name in self._model.reads
+        if self._by_key and is_pair:
+            key, value = value
+            parts.append(key)
+        elif self._by_key and (value is not None or is_answer) and event["type"] != "info":
+            raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
+        elif is_pair and value[1] is None and event["type"] == "invoke" and name in self._model._without_value:
+            raise BadHistory(f"a {name} takes no value: if {text_of(value):.40} is [KEY VALUE], add --by-key")
+        if not parts:
+            return None, value
+        return self._keys.of(parts[0] if len(parts) == 1 else tuple(parts)).encode(errors="backslashreplace"), value
+
+    def _taken(self, name: str, value: Any) -> Any:
+        """What an operation takes."""
+        if not isinstance(self._model, VersionedModel):
+            return None if name in self._model._without_value else value
+        if name == "put" and value is None:
+            raise BadHistory("a put needs a value")
+        return self._bytes(value) if name == "put" else None
+
+    def _bytes(self, value: Any) -> bytes:
+        return self._values.of(value).encode(errors="backslashreplace")
+
+    def _ended(self, op: Op, result: str, time: float, value: Any) -> Op:
+        """In Jepsen an operation that returns nothing ends with the value with which it began. So does a transaction whose
+        lists were all empty."""
+        if result != "ok":
+            return replace(op, result=result, end=FOREVER if result == "maybe" else time)
+        op = replace(op, result="ok", end=time)
+        if isinstance(self._model, VersionedModel):
+            if op.op == "put" and value is not None and self._bytes(value) != op.value:
+                raise BadHistory(f"a put ends with another :value than it began with: {op}")
+            if op.op != "get":
+                return op
+            return replace(op, result="no key") if value is None else replace(op, value=self._bytes(value))
+        if op.op in (*self._model._without_value, *self._model.reads) or (op.op == "txn" and value is not None):
+            return replace(op, answer=value)
+        is_echo = value == op.value and isinstance(value, bool) == isinstance(op.value, bool)  # true equals 1
+        return replace(op, answer=NOT_TOLD if value is None or is_echo else value)
+
+
+class _Names:
+    """Gives values their text, and different values different texts: 1 and "1" are two keys."""
+
+    def __init__(self) -> None:
+        self._names: dict[tuple[type, Any], str] = {}
+        self._taken: set[str] = set()
+
+    def of(self, value: Any) -> str:
+        """The same text for the same value."""
+        if (name := self._names.get((type(value), value))) is None:
+            name = value if isinstance(value, str) else text_of(value)
+            while name in self._taken:
+                name += "'"
+            self._names[type(value), value] = name
+            self._taken.add(name)
+        return name
+
+
+def _times(events: Sequence[Event]) -> Iterator[float]:
+    """In seconds. The order of the events decides between equal times, and everything if one of them has no time."""
+    times: list[Any] = [event.get("time") for event in events]
+    if not all(type(time) in (int, float) and abs(time) < 1e30 for time in times):
+        yield from map(float, range(1, len(events) + 1))
+    elif all(one <= other for one, other in pairwise(times)):
+        last = -FOREVER
+        for time in times:
+            yield (last := max(time / 1e9, math.nextafter(last, FOREVER)))
+    else:
+        yield from (time / 1e9 for time in times)

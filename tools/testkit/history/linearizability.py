@@ -1,0 +1,397 @@
+"""Is a history linearizable? `judge` and `check_history` answer it for any model. The model of shardkv itself is here:
+keys with values and versions.
+
+These rules make the search for versioned keys faster, beside those in `search`:
+
+* If somebody has read a value that only one operation wrote, that operation did happen, before the read ended, and
+  with the version that the read showed. If the logs tell the version of an operation, it is a normal write that may
+  happen at any time after its start.
+* All values that nobody has read count as the same.
+* If all versions are known, an unknown operation is tried only when the next known operation needs it: a higher
+  version, or a missing key.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from shardkv.tools.testkit.history.history import (
+    FOREVER,
+    NOT_TOLD,
+    OPS,
+    RESULTS,
+    BadHistory,
+    Op,
+    OpWithDroppedValue,
+    key_bytes,
+    text_of,
+)
+from shardkv.tools.testkit.history.search import (
+    IMPOSSIBLE,
+    STEPS_MAX,
+    Impossible,
+    Known,
+    Model,
+    Node,
+    Place,
+    Search,
+    Sorted,
+    with_one_more,
+)
+from shardkv.tools.testkit.history.search import Verdict as Verdict
+
+OPAQUE = b"\0opaque"
+"""Stands for all values that nobody has read."""
+
+
+class HistoryBroken(AssertionError):
+    """A history is not what it should be, or the search took too long. The text shows the smallest part that is wrong."""
+
+    def __init__(self, verdict: Verdict) -> None:
+        super().__init__(str(verdict))
+        self.verdict = verdict
+
+
+def check_history(history: Iterable[Op], model: Model | None = None) -> None:
+    """Raise `HistoryBroken` unless the history is linearizable. That means: there is an order of all operations that
+    explains every answer, and an operation that ended before another one began also comes before it.
+
+    `model` says what the object does; without one these are keys with values and versions, as in shardkv. An empty history
+    passes, so also assert that your clients got answers.
+
+    Raises `ValueError` instead of passing if it would ignore the result of a read, or of an operation that the model does not
+    know. Other extra details are accepted unchecked. Without a `model`, an operation with another name than "get" or "delete"
+    counts as a put, so it must have a value to write."""
+    ops, model = list(history), model or VersionedModel()
+    ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
+    for op in ops if type(model) is VersionedModel else ():
+        if op.result not in RESULTS and op.happened is not False:
+            raise BadHistory(f"the result is one of {', '.join(RESULTS)}, not {op.result!r} ({op})")
+    verdict = judge(ops, model)
+    if verdict.verdict != "ok":
+        broken = HistoryBroken(verdict)
+        if ignored:
+            broken.add_note(f"The history may be recorded wrongly: {ignored}")
+        raise broken
+    if ignored:
+        raise BadHistory(f"the history cannot be checked: {ignored}")
+
+
+def _why_ignored(op: Op, model: Model) -> str:
+    """Return why `model` would ignore the result of a read or of an unknown operation, or "". A known write may have any
+    extra detail, such as the value that it has replaced."""
+    if op.result == "failed":
+        return ""
+    if type(model) is VersionedModel:
+        if op.op == "get":
+            return _why_get_ignored(op)
+        return "" if op.op in OPS else _why_no_put(op)
+    # A user's model may list no operations. If it names its reads, all others are writes.
+    is_known = op.op in model.ops if model.ops else bool(model.reads)
+    is_read = op.op in (*model.reads, *model._without_value)
+    if op.result == "maybe" or (is_known and not is_read):
+        return ""
+    is_built_in = type(model).__module__.startswith(f"{__package__}.")  # a user's model may read any field
+    if is_built_in and op.answer is NOT_TOLD:
+        takes_no_value = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))
+        if takes_no_value and op.value is not None:
+            return f"the value of {op.op!r} would be ignored: record what it returned as `answer`"
+        if op.now is not None:
+            return "this model has no versions: record what an operation returned as `answer`"
+    return _why_dropped(op)
+
+
+def _why_get_ignored(op: Op) -> str:
+    """Return why the model of keys and values would ignore what a get has read, or ""."""
+    if op.result == "no key" and op.value:
+        return "a get that found no key has no value"
+    if op.result == "ok" and op.version and op.now is None:
+        return "the version of a get would be ignored: give it to `end`, not to `begin`"
+    lacks_value = op.result == "ok" and op.value is None
+    answer_may_be_value = lacks_value or isinstance(op.answer, bytes)
+    repeats = op.answer in (op.value, op.now, (op.value, op.now))
+    if answer_may_be_value and _has_telling_answer(op) and not repeats:
+        return "the answer of 'get' would be ignored: record what it has read as `value`"
+    return ""
+
+
+def _why_no_put(op: Op) -> str:
+    """Return why an operation with an unknown name cannot count as a put, or ""."""
+    if op.value is None:
+        return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
+    if op.op.lower() in ("get", "read"):
+        return f"{op.op!r} counts as a put, so what it has read would not be checked: call it get"
+    if _has_telling_answer(op):
+        return f"the answer of {op.op!r} would be ignored: keys have only `value` and `version`; use another model"
+    return _why_dropped(op)
+
+
+def _has_telling_answer(op: Op) -> bool:
+    """Return whether the answer says more than that the operation has succeeded."""
+    answer = op.answer.lower() if isinstance(op.answer, str | bytes) else op.answer
+    return op.result != "maybe" and answer is not True and answer not in (NOT_TOLD, None, "ok", b"ok")
+
+
+def _why_dropped(op: Op) -> str:
+    if op.result != "maybe" and isinstance(op, OpWithDroppedValue):
+        return f"`value` is the result of a get, and would be ignored for {op.op!r}: record its result as `answer`"
+    return ""
+
+
+def judge(history: Iterable[Op], model: Model | None = None, *, steps_max: int = STEPS_MAX) -> Verdict:
+    """Check a history, and return the verdict. The search takes at most `steps_max` steps for each key."""
+    return (model or VersionedModel())._judge(history, steps_max=steps_max)
+
+
+# --- the model ------------------------------------------------------------------------------------------------------
+
+
+class State(NamedTuple):
+    """The state of a key: its value, or None if it is missing, and its version. Of a missing key this is the last
+    version that it had, or 0. Versions never come back: the next put gives the key any greater one. As long as nobody
+    was told which one, `exact` is False, and `version` is the lowest possible one."""
+
+    value: bytes | None
+    version: int
+    exact: bool = True
+
+    def may_be(self, version: int | None) -> bool:
+        """Whether the key is there and may have this version. None means any version."""
+        if self.value is None or version is None:
+            return self.value is not None
+        return version == self.version or (not self.exact and version > self.version)
+
+
+MISSING = State(None, 0)
+
+
+class VersionedModel(Model):
+    """Keys with a value and a version: "get", "put" and "delete". `docs/reference/history-format.md` describes the answers.
+
+    `initial` has the value and the version of each key that exists at the beginning. With `jumps`, a put may give any
+    greater version, as the first one after a restore does.
+    """
+
+    ops = OPS
+    reads = ("get",)
+
+    def __init__(
+        self, initial: Mapping[str | bytes, tuple[str | bytes, int]] | None = None, *, jumps: bool = False
+    ) -> None:
+        super().__init__()
+        self._jumps = jumps
+        self.initial = {
+            key_bytes(key): State(key_bytes(value), int(version)) for key, (value, version) in (initial or {}).items()
+        }
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`. A put without versions is always possible."""
+        if op.result == "ok" and op.op == "put":
+            return op.version is not None or op.now is not None
+        return op.result not in ("maybe", "failed")
+
+    def _start(self, key: bytes) -> State:
+        """See `Model`."""
+        found: State = self.initial.get(key, MISSING)
+        return found
+
+    def _step(self, state: State, op: Op) -> State | Impossible:
+        """See `Model`."""
+        return step(state, op, self._jumps)
+
+    def _effect(self, state: State, op: Op) -> State | Impossible:
+        """See `Model`."""
+        return effect(state, op, self._jumps)
+
+    def _same(self, op: Op) -> Hashable:
+        """See `Model`."""
+        return op.op, op.version, op.value
+
+    def _shown(self, op: Op) -> State | Impossible:
+        """See `Model`."""
+        if op.op == "delete":
+            return State(None, op.now or 0)
+        return State(op.value, 1, exact=False) if op.now is None else State(op.value, op.now)
+
+    def _starting(self, key: bytes, state: State) -> Model:
+        """See `Model`."""
+        return super()._starting(key, {key: state})
+
+    def _text(self, state: State) -> str:
+        """See `Model`."""
+        if state.value is None:
+            return "missing"
+        return text_of(state.value) + (f", version {state.version}" if state.exact else "")
+
+    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+        """See `Model`."""
+        return VersionedSearch(self, key, ops, steps_max, self._jumps)
+
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+        """See `Model`."""
+        reads: dict[bytes | None, list[Op]] = defaultdict(list)
+        writers: dict[bytes | None, int] = defaultdict(int)
+        for op in ops:
+            if op.op == "get" and op.result == "ok":
+                reads[op.value].append(op)
+            elif op.op == "put" and op.result != "failed":
+                writers[op.value] += 1
+        for state in {self._start(op.key) for op in ops[:1]}:
+            writers[state.value] += 1
+        known: list[Known] = []
+        unknown: dict[Hashable, list[Op]] = defaultdict(list)
+        for op in ops:
+            if op.result == "failed" or op.happened is False or (op.op == "get" and op.result == "maybe"):
+                continue
+            read = reads.get(op.value, []) if op.op == "put" else []
+            if op.result == "ok" and op.op == "put":
+                known.append(Known(_versioned(op, read if writers[op.value] == 1 else [], self._jumps), op))
+            elif op.result != "maybe":
+                known.append(Known(op, op))
+            elif read and writers[op.value] == 1:
+                end = min(get.end for get in read)
+                done = replace(op, result="ok", now=None, end=max(end, op.start))
+                known.append(Known(_versioned(done, read, self._jumps), op))
+            elif op.happened and op.now is not None:
+                known.append(Known(replace(op, result="ok", end=FOREVER), op))
+            else:
+                unknown[op.op, op.version, op.value if read else OPAQUE].append(op)
+        return Sorted.of(known, unknown.values())
+
+
+def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
+    """Add the version that a put gave, if its condition or a read tells it."""
+    told = [put.now, put.version + 1 if put.version and not jumps else None, *(get.now for get in read)]
+    return replace(put, now=next((version for version in told if version is not None), None))
+
+
+def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
+    """The state after an operation whose answer is known."""
+    told = op.result
+    if told == "no key":
+        refused = op.op != "put" or bool(op.version)
+        return state if state.value is None and refused else IMPOSSIBLE
+    if told == "mismatch":
+        other = state.may_be(op.now) and not (state.exact and state.version == op.version)
+        return _known(state, op.now) if other and op.version is not None and op.now != op.version else IMPOSSIBLE
+    assert told == "ok", told
+    if op.op == "get":
+        return _known(state, op.now) if state.value == op.value and state.may_be(op.now) else IMPOSSIBLE
+    if op.op == "delete":
+        return effect(state, op) if state.may_be(op.now) and op.version in (None, op.now or op.version) else IMPOSSIBLE
+    after = effect(state, op, jumps)
+    if after is IMPOSSIBLE or op.now is None:
+        return after
+    return State(op.value, op.now) if after.may_be(op.now) else IMPOSSIBLE
+
+
+def _known(state: State, version: int | None) -> State:
+    """The same state, and its version is known now."""
+    return state if state.exact or version is None else State(state.value, version)
+
+
+def effect(state: State, op: Op, jumps: bool = False) -> State | Impossible:
+    """The state after a put or delete, if it takes effect. That is impossible if the key has another version."""
+    if op.op == "delete":
+        return State(None, op.version or op.now or state.version) if state.may_be(op.version) else IMPOSSIBLE
+    if state.value is None:
+        return IMPOSSIBLE if op.version else State(op.value, state.version + 1, exact=False)
+    if op.version is None:
+        return State(op.value, state.version + 1, state.exact and not jumps)
+    return State(op.value, op.version + 1, not jumps) if state.may_be(op.version) else IMPOSSIBLE
+
+
+# --- the search -----------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Wanted:
+    """What would make the next known operation possible: a missing key, or one of these versions."""
+
+    gone: bool = False
+    versions: list[int] = field(default_factory=list)
+
+    def add(self, state: State, op: Op) -> None:
+        """Add what this operation needs."""
+        if op.result == "no key":
+            self.gone = True
+        elif op.result == "mismatch" or op.op == "delete":
+            self.versions.append(next((v for v in (op.now, op.version) if v), state.version + 1))
+        elif op.version is not None:
+            self.versions.append(op.version)
+            self.gone = self.gone or op.version == 0
+        elif op.now is not None:
+            self.versions.append(op.now - 1)
+
+    def wants(self, state: State, op: Op) -> bool:
+        """Whether an unknown operation would help. After a delete, a put can give any version."""
+        higher = any(version > state.version for version in self.versions)
+        return higher or (self.gone if op.op == "delete" else state.value is None)
+
+
+class VersionedSearch(Search):
+    """Knows that versions count the writes."""
+
+    def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int, jumps: bool = False) -> None:
+        super().__init__(model, key, ops, steps_max)
+        self.jumps = jumps
+        known = [one.op for one in self.known]
+        self.read = {op.value for op in known if op.op == "get"}
+        writes = [op for op in known if op.op == "put" and op.result == "ok"]
+        self.lazy = all(op.now is not None for op in writes) and all(
+            ops[0].value not in self.read for ops in self.classes
+        )
+        """Whether the versions of all writes are known, so that unknown operations can be put off."""
+        self.deletes = any(op.op == "delete" for ops in (known, *self.classes) for op in ops)
+        """Without deletes, a missing key never comes back. Then the search need not remember which unknown writes that need
+        a missing key did happen. It never does for those that need a version: versions only grow."""
+        self.delete_versions = [
+            ops[0].version for ops in self.classes if ops[0].op == "delete" and ops[0].version is not None
+        ]
+        self.by_version: dict[int | None, list[int]] = defaultdict(list)
+        for number, ops in enumerate(self.classes):
+            self.by_version[ops[0].version].append(number)
+
+    def step(self, state: State, op: Op) -> State | Impossible:
+        """See `Search`."""
+        after = step(state, op, self.jumps)
+        return after if after is IMPOSSIBLE or after is state else self._plain(after)
+
+    def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
+        """See `Search`."""
+        counted = (*self.by_version.get(None, ()), *(self.by_version.get(0, ()) if self.deletes else ()))
+        return tuple(counts[number] for number in counted)
+
+    def unknown(self, place: Place) -> list[tuple[Op, Node]]:
+        """See `Search`."""
+        low, bits, counts, state = place.node
+        wanted = _Wanted()
+        for index in self.open(low, bits)[0]:
+            wanted.add(state, self.known[index].op)
+        if wanted.gone or any(version > state.version for version in wanted.versions):
+            wanted.versions += self.delete_versions  # which may have to be reached first
+        found: list[tuple[Op, Node]] = []
+        for number in self._possible(state):
+            count, ops = counts[number], self.classes[number]
+            if count == len(ops) or ops[count].start > place.until:
+                continue
+            after = effect(state, ops[count], self.jumps)
+            if after is not IMPOSSIBLE and (not self.lazy or wanted.wants(state, ops[count])):
+                found.append((ops[count], (low, bits, with_one_more(counts, number), self._plain(after))))
+        return found
+
+    def _possible(self, state: State) -> list[int]:
+        """The classes of unknown operations whose condition may be true."""
+        found = [*self.by_version.get(None, ()), *self.by_version.get(0 if state.value is None else state.version, ())]
+        if not state.exact:
+            found += [
+                n for version, numbers in self.by_version.items() if (version or 0) > state.version for n in numbers
+            ]
+        return found
+
+    def _plain(self, state: State) -> State:
+        """All values that nobody reads count as the same."""
+        return state if state.value is None or state.value in self.read else state._replace(value=OPAQUE)

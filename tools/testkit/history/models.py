@@ -1,0 +1,401 @@
+"""The judges for common objects: a register, a counter, a set, a queue and a lock. `MODELS` has all of them by name, with
+those for keys with versions and for transactions.
+
+Each says in `apply` what the object does. The rest of a class only makes the search faster: it finds out from the answers
+when an operation must have happened.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import accumulate
+from numbers import Real
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, frozen, text_of
+from shardkv.tools.testkit.history.linearizability import VersionedModel
+from shardkv.tools.testkit.history.search import IMPOSSIBLE, Impossible, Known, Model, Sorted
+from shardkv.tools.testkit.history.transactions import AppendModel
+
+
+def _without_null(op: Op) -> Op:
+    """For an operation that cannot return null: there it means that the answer is not known."""
+    return replace(op, answer=NOT_TOLD) if op.answer is None else op
+
+
+def _returning_nothing(op: Op) -> Op:
+    """For an operation without an answer. False says that it was refused."""
+    if op.result == "ok" and not any(op.answer is known for known in (NOT_TOLD, None, False)):
+        raise ValueError(f"{op.op} returns nothing, so its answer cannot be checked: leave it out")
+    return op
+
+
+def _answering(op: Op, kinds: tuple[type, ...], words: str) -> Op:
+    """For an operation whose answer is one of these kinds."""
+    if op.result == "ok" and op.answer not in (NOT_TOLD, None) and not isinstance(op.answer, kinds):
+        raise ValueError(f"the answer of {op.op} is {words}, not {op.answer!r:.40}")
+    return op
+
+
+class RegisterModel(Model):
+    """A value. "write" replaces it, "read" returns it. "cas" takes [old, new]: it writes the new value if the present
+    one is the old one, and is refused otherwise."""
+
+    ops = ("read", "write", "cas")
+    reads = _without_value = ("read",)
+    any_client = True
+
+    def apply(self, state: Any, op: Op) -> tuple[Any, Any] | None:
+        """See `Model`."""
+        if op.op == "read":
+            return state, state
+        if op.op == "write":
+            return op.value, None
+        old, new = op.value
+        return (new, True) if state == old else None
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        return _returning_nothing(op) if op.op == "write" else _without_null(op) if op.op == "cas" else op
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`."""
+        if op.result == "ok" and op.op != "read":
+            return op.op == "cas"
+        return super()._has_answer(op)
+
+    def _shown(self, op: Op) -> Any:
+        """See `Model`."""
+        if op.op == "read":
+            return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
+        return op.value if op.op == "write" else op.value[1]
+
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+        """See `Model`. An unknown write of a value that nobody has seen explains nothing, unless something was refused. If
+        somebody has seen a value that only one operation wrote, that operation happened before."""
+        seen: dict[Any, float] = {self.initial: FOREVER}
+        writes = Counter([self.initial])
+        for op in ops:
+            if op.op == "write":
+                writes[op.value] += 1
+            elif op.op == "cas":
+                writes[op.value[1]] += 1
+                seen[op.value[0]] = min(seen.get(op.value[0], FOREVER), op.end if op.result == "ok" else FOREVER)
+            elif op.result == "ok" and op.answer is not NOT_TOLD:
+                seen[op.answer] = min(seen.get(op.answer, FOREVER), op.end)
+        refused = any(op.result == "refused" for op in ops)
+        known: list[Known] = []
+        left: list[Op] = []
+        for op in ops:
+            if op.op != "write" or op.result != "maybe" or op.happened is not None:
+                left.append(op)
+            elif writes[op.value] == 1 and seen.get(op.value, FOREVER) < FOREVER:
+                known.append(Known(replace(op, result="ok", end=max(op.start, seen[op.value])), op))
+            elif op.value in seen or refused:
+                left.append(op)
+        rest = super()._sort_out(left)
+        return Sorted.of([*known, *rest.known], rest.unknown)
+
+
+class CounterModel(Model):
+    """A number, 0 at the beginning. "add" adds its value, or 1 if it has none, and returns the new number. "read" returns
+    the number."""
+
+    initial = 0
+    ops = ("add", "read")
+    reads = _without_value = ("read",)
+    any_client = True
+
+    def apply(self, state: int, op: Op) -> tuple[int, int]:
+        """See `Model`."""
+        after = state if op.op == "read" else state + (1 if op.value is None else op.value)
+        return after, after
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        return _answering(op if op.op == "read" else _without_null(op), (Real,), "a number")
+
+    def _shown(self, op: Op) -> Any:
+        """See `Model`."""
+        return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
+
+    def _commutes(self, ops: Sequence[Op]) -> bool:
+        """See `Model`."""
+        return True
+
+
+class SetModel(Model):
+    """A set, empty at the beginning. "add" and "remove" take a member and return whether the set changed. "contains" returns
+    whether the member is there, and "read" returns all members."""
+
+    ops = ("add", "remove", "contains", "read")
+    reads = ("contains", "read")
+    _without_value = ("read",)
+    any_client = True
+
+    def __init__(self, initial: Iterable[Any] = ()) -> None:
+        super().__init__()
+        self._bits: dict[Any, int] = {}
+        """A state is an integer, with one bit for each member. This is much faster than a frozenset."""
+        self.initial = self._state(frozen(initial))
+
+    def _bit(self, member: Any) -> int:
+        return 1 << self._bits.setdefault(member, len(self._bits))
+
+    def _state(self, members: Iterable[Any]) -> int:
+        numbers = [self._bits.setdefault(member, len(self._bits)) for member in members]
+        found = bytearray(max(numbers, default=0) // 8 + 1)
+        for number in numbers:
+            found[number >> 3] |= 1 << (number & 7)
+        return int.from_bytes(found, "little")
+
+    def apply(self, state: int, op: Op) -> tuple[int, Any]:
+        """See `Model`."""
+        if op.op == "read":
+            return state, state
+        bit = self._bit(op.value)
+        there = state & bit != 0
+        if op.op == "contains":
+            return state, there
+        if op.op == "add":
+            return state | bit, not there
+        return state & ~bit, there
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        if op.op == "read":
+            return _answering(op, (tuple, frozenset), "a list of members")
+        return op if op.op == "contains" else _without_null(op)
+
+    def _shown(self, op: Op) -> Any:
+        """See `Model`."""
+        return self._state(op.answer or ()) if op.op == "read" and op.answer is not NOT_TOLD else IMPOSSIBLE
+
+    def _commutes(self, ops: Sequence[Op]) -> bool:
+        """See `Model`."""
+        return all(op.op != "remove" for op in ops)
+
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+        """See `Model`. If somebody has seen a member that only one operation added, that operation happened before."""
+        adds = Counter(op.value for op in ops if op.op == "add")
+        seen = 0
+        first: dict[int, float] = {}
+        """By the number of a member: when the first read that showed it had ended."""
+        prepared: list[tuple[Op, Op]] = []
+        for op in sorted(ops, key=lambda op: op.end):
+            known = op
+            if op.op == "read" and op.result == "ok" and op.answer is not NOT_TOLD:
+                known = replace(op, answer=self._state(op.answer or ()))
+                first |= dict.fromkeys(_ones(known.answer & ~seen), op.end)
+                seen |= known.answer
+            prepared.append((known, op))
+        sure: list[Known] = []
+        rest: list[Op] = []
+        for known, op in prepared:
+            number = self._bits.get(op.value, -1) if op.op == "add" and adds[op.value] == 1 else -1
+            if op.result == "maybe" and op.happened is None and number in first and not self.initial >> number & 1:
+                sure.append(Known(replace(op, result="ok", end=max(op.start, first[number])), op))
+            elif known is not op:
+                sure.append(Known(known, op))
+            else:
+                rest.append(op)
+        others = super()._sort_out(rest)
+        return Sorted.of([*sure, *others.known], others.unknown)
+
+    def _text(self, state: int) -> str:
+        """See `Model`."""
+        there = set(_ones(state))
+        return text_of(frozenset(member for member, number in self._bits.items() if number in there))
+
+
+def _ones(bits: int) -> Iterator[int]:
+    """The numbers of the bits that are 1."""
+    for index, byte in enumerate(bits.to_bytes(bits.bit_length() // 8 + 1, "little")):
+        for number in range(8) if byte else ():
+            if byte >> number & 1:
+                yield 8 * index + number
+
+
+class QueueModel(Model):
+    """A queue: first in, first out. "enqueue" takes a value. "dequeue" removes the oldest value and returns it, or None if
+    the queue is empty."""
+
+    initial = ()
+    ops = ("enqueue", "dequeue")
+    _without_value = ("dequeue",)
+    any_client = True
+
+    def apply(self, state: tuple[Any, ...], op: Op) -> tuple[tuple[Any, ...], Any]:
+        """See `Model`."""
+        if op.op == "enqueue":
+            return (*state, op.value), None
+        return (state[1:], state[0]) if state else (state, None)
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        return _returning_nothing(op) if op.op == "enqueue" else op
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`."""
+        return (op.op == "dequeue" or op.result != "ok") and super()._has_answer(op)
+
+    def _part(self, op: Op) -> Any:
+        """See `Model`."""
+        value = op.value if op.op == "enqueue" else op.answer
+        return NOT_TOLD if value in self.initial else value
+
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+        """See `Model`. Each value leaves the queue as it came: if one left before another one, it also came before
+        it. Without this the search would notice a wrong order of two values only when they leave."""
+        added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
+        left = {op.answer: op for op in ops if op.op == "dequeue" and op.result == "ok" and added[op.answer] == 1}
+        found = super()._sort_out([op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened])
+        all_known = not any(ops[0].op == "dequeue" for ops in found.unknown)
+        stays, known, unknown = [], [], found.unknown
+        for op, told, _ in found.known:
+            if op.op == "enqueue" and op.value in left:
+                stays.append(Stay(op, told, left[op.value].start, left[op.value].end))
+            elif op.op == "enqueue" and all_known and added[op.value] == 1:
+                stays.append(Stay(op, told, FOREVER, FOREVER))
+            elif op.op == "enqueue":
+                known.append(Known(op, told, FOREVER))
+        for op in ops:
+            if op.op == "enqueue" and op.result == "maybe" and op.happened is None:
+                if (out := left.get(op.value)) is not None:
+                    stays.append(Stay(replace(op, result="ok", end=max(op.start, out.end)), op, out.start, out.end))
+                elif added[op.value] > 1:
+                    unknown.append([op])  # if nobody dequeued it, it explains nothing
+        possible = _dequeues_possible(stays, added, left)
+        for op, told, _ in found.known:
+            if op.op == "dequeue":
+                known.append(Known(op if possible(op) else replace(op, end=-FOREVER), told, -FOREVER))
+        return Sorted.of([*_in_order(stays), *known], unknown)
+
+
+class Stay(NamedTuple):
+    """A value that was enqueued only once: how it came, also as it was told, and when the operation that removed it began and
+    ended. If nobody did, that is `FOREVER`."""
+
+    came: Op
+    told: Op
+    out_start: float
+    out_end: float
+
+
+def _in_order(stays: Sequence[Stay]) -> Iterator[Known]:
+    """The enqueues, with narrower times: each came after all that left before it, and before all that left after it."""
+    by_start = sorted(stays, key=lambda stay: -stay.out_start)
+    least = [*accumulate((stay.came.end for stay in by_start), min)]
+    ends, number = {}, 0
+    for stay in sorted(stays, key=lambda stay: -stay.out_end):
+        while number < len(by_start) and by_start[number].out_start > stay.out_end:
+            number += 1
+        ends[stay.told] = least[number - 1] if number else FOREVER
+    by_end = sorted(stays, key=lambda stay: stay.out_end)
+    greatest = [*accumulate((stay.came.start for stay in by_end), max)]
+    number = 0
+    for stay in sorted(stays, key=lambda stay: stay.out_start):
+        while number < len(by_end) and by_end[number].out_end < stay.out_start:
+            number += 1
+        start = max(stay.came.start, greatest[number - 1] if number else -FOREVER)
+        narrow = replace(stay.came, start=start, end=min(stay.came.end, ends[stay.told]))
+        yield Known(narrow, stay.told, stay.out_end)
+
+
+def _dequeues_possible(stays: Sequence[Stay], added: Mapping[Any, int], left: Mapping[Any, Op]) -> Callable[[Op], bool]:
+    """Returns whether a dequeue is possible by itself: somebody enqueued the value before, nobody else got it, and if the
+    queue was empty, no value was there all the time."""
+    came = {stay.told.value: stay.came for stay in stays}
+    there = sorted((stay.came.end, stay.out_start) for stay in stays)
+    until = [*accumulate((end for _, end in there), max)]
+
+    def possible(op: Op) -> bool:
+        if op.answer is NOT_TOLD:
+            return True
+        if op.answer is None:
+            before = bisect_left(there, (op.start,))
+            return not before or until[before - 1] <= op.end
+        if added[op.answer] != 1 or op.answer not in came:
+            return added[op.answer] > 0
+        return left[op.answer] is op and came[op.answer].start <= op.end
+
+    return possible
+
+
+class Held(NamedTuple):
+    """The state of a lock: who holds it, and the greatest token that somebody got."""
+
+    owner: Any = None
+    token: float = -FOREVER
+
+
+class LockModel(Model):
+    """A lock. "acquire" is refused if somebody has the lock, and "release" if somebody else has it or nobody.
+
+    The owner is the value of the operation, or the client if it has none. If "acquire" returns a number, that is a fencing
+    token: it must be greater than all tokens before.
+    """
+
+    initial = Held()
+    ops = ("acquire", "release")
+
+    def __init__(self, owner: Any = None) -> None:
+        super().__init__()
+        self.initial = Held(owner)
+
+    def apply(self, state: Held, op: Op) -> tuple[Held, Any] | None:
+        """See `Model`."""
+        owner = op.client if op.value is None else op.value
+        if op.op == "acquire":
+            return (Held(owner, state.token), True) if state.owner is None else None
+        return (Held(None, state.token), True) if state.owner == owner else None
+
+    def _left_out(self, op: Op) -> str:
+        """See `Model`. Digits as text may be a fencing token, or only a name."""
+        if op.op == "acquire" and isinstance(op.answer, str) and op.answer.isdecimal():
+            return "fencing tokens that are text and no number"
+        return super()._left_out(op)
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`."""
+        return op.result in ("ok", "refused")
+
+    def _step(self, state: Held, op: Op) -> Any:
+        """See `Model`."""
+        after = self._effect(state, op)
+        refused = op.result == "refused" or op.answer is False
+        if refused or after is IMPOSSIBLE:
+            return state if refused and after is IMPOSSIBLE else IMPOSSIBLE
+        if op.op == "release" or isinstance(op.answer, bool) or not isinstance(op.answer, int | float):
+            return after
+        return Held(after.owner, op.answer) if op.answer > state.token else IMPOSSIBLE
+
+    def _shown(self, op: Op) -> Held | Impossible:
+        """See `Model`."""
+        if op.answer is False:
+            return IMPOSSIBLE
+        return Held() if op.op == "release" else Held(op.client if op.value is None else op.value)
+
+    def _text(self, state: Held) -> str:
+        """See `Model`."""
+        return "free" if state.owner is None else text_of(state.owner)
+
+
+MODELS: dict[str, type[Model]] = {
+    "versioned": VersionedModel,
+    "register": RegisterModel,
+    "counter": CounterModel,
+    "set": SetModel,
+    "queue": QueueModel,
+    "lock": LockModel,
+    "append": AppendModel,
+}
+"""All models of this package, by the names that `shardkv check --model` knows."""
+
+
+def is_ours(model: Model) -> bool:
+    """Whether it is known what the operations take and return. A user's subclass may have changed that."""
+    return type(model) in MODELS.values()

@@ -1,0 +1,144 @@
+"""A history as a page: who asked what when, the value that a key must have had meanwhile, and the answers that no
+order of the operations explains."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Page, Span
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, OPS, Op, text_of
+from shardkv.tools.testkit.history.search import KeyVerdict, Verdict, headline, reasons
+
+AROUND = 60
+"""How many operations of a key are drawn, around the failure."""
+KEYS_SHOWN = 5
+LONGEST = 240
+"""The longest text of an operation that is shown completely."""
+OPERATIONS = (
+    Kind("get", "a get", colour=2),
+    Kind("put", "a put", colour=5),
+    Kind("delete", "a delete", colour=4),
+    Kind("done", "an operation", colour=5),
+    Kind("refused", "no effect: it was refused", colour=QUIET),
+    Kind("failed", "no effect: it failed", "faint", QUIET),
+    Kind("maybe", "nobody knows whether it took effect", "half", 3),
+    Kind("conflict", "the smallest part that is wrong", colour=3),
+    Kind("wrong", "no order of the operations explains this answer", colour=BAD),
+)
+KINDS = (Kind("state", "the value that the key must have had", "faint", 5), *OPERATIONS)
+WORDS = {"ok": "{}", "illegal": "not {}", "unknown": "undecided"}
+MEANING = {
+    "linearizable": "A history is linearizable if one order of its operations explains every answer. In this order, an "
+    "operation that began after another one had ended comes after it."
+}
+
+
+def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> str:
+    """The page. Of a history that is linearizable it shows the keys with most operations."""
+    keys = verdict.failed or sorted(verdict.keys, key=lambda key: -key.ops)
+    shown = keys[:KEYS_SHOWN]
+    text = (
+        f"{sum(key.ops for key in verdict.keys)} operations, keys: {len(verdict.keys)}. {MEANING.get(verdict.rule, '')}"
+    )
+    if len(keys) > len(shown):
+        text += f" {len(keys) - len(shown)} more keys are not shown."
+    findings = [line for key in verdict.failed[:KEYS_SHOWN] for line in (headline(key), *reasons(key))]
+    blocks: list[Block] = []
+    for key in shown:
+        blocks += [key_lanes(history, key), *_wrong_operations(key)]
+    return Page(
+        title, blocks, text, WORDS[verdict.verdict].format(verdict.rule), verdict.verdict != "ok", findings
+    ).html()
+
+
+def _wrong_operations(key: KeyVerdict) -> Iterator[Grid]:
+    """A table of what the lanes mark as wrong: a short operation has no room for its label."""
+    grid = Grid("The operations that are wrong", ["operation", "why"], 2)
+    for op in sorted({*key.conflict[:AROUND], *key.stuck[:AROUND]}, key=lambda op: (op.start, op.client)):
+        why = "no order explains this answer" if op in key.stuck else "it is in the smallest part that is wrong"
+        grid.add(shortened(str(op)), why, bad=op in key.stuck)
+    if key.verdict == "illegal" and grid.rows:
+        yield grid
+
+
+def operation(op: Op, end: float, wrong: str = "", number: int | None = None) -> Span:
+    """An operation in the lane of its client, with its place in the order if it has one. `end`: of the lane. `wrong` is the
+    kind of a span that is a part of what is wrong."""
+    done = op.op if op.op in OPS else "done"
+    kind = wrong or {"ok": done, "maybe": "maybe", "failed": "failed"}.get(op.result, "refused")
+    text = str(op).removeprefix(f"{text_of(op.client)}: ")
+    label = f"wrong: {_words(op)}" if wrong == "wrong" else _words(op)
+    if number is not None:
+        text, label = f"{text}, number {number}", f"{number}. {label}"
+    return Span(kind, op.start, end if op.end == FOREVER else op.end, shortened(text), shortened(label))
+
+
+def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
+    """The operations of one key, under the values that the longest order found gives to it."""
+    ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
+    near = _window(ops, key)
+    shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
+    begin = min((op.start for op in shown), default=0.0)
+    end = max((op.end if op.end != FOREVER else op.start for op in shown), default=1.0)
+    end = max(end, begin + 1e-6)
+    numbers = {op: number for number, op in enumerate(key.conflict if key.why else key.order, 1)}
+    stuck = key.stuck if key.verdict == "illegal" else ()  # an undecided search has only stopped there
+    wrong = dict.fromkeys(key.conflict, "conflict") | dict.fromkeys(stuck, "wrong")
+    lanes = []
+    if key.order:
+        name = f"key {text_of(key.key)}" if key.key else "state"
+        lanes.append(Lane(name, [span for span in _values(key, end) if span.until > begin]))
+    for client in sorted({op.client for op in shown}):
+        spans = [operation(op, end, wrong.get(op, ""), numbers.get(op)) for op in shown if op.client == client]
+        lanes.append(Lane(client, spans, apart=True))
+    text = f"{len(key.order)} of {key.ops} operations fit into an order. Their numbers are their places in it."
+    if key.why:
+        text = f"{key.why[0]}: " + "; ".join(key.why[1:]) + "."
+    if len(shown) < len(ops):
+        text += f" {len(shown)} of them are shown" + (", around the failure." if key.stuck else ".")
+    title = (
+        f"{f'Key {text_of(key.key)}' if key.key else 'All operations'}: {WORDS[key.verdict].format(key.model._rule)}"
+    )
+    return Lanes(title, lanes, KINDS, Axis(begin, end, unit="s"), text)
+
+
+def _values(key: KeyVerdict, end: float) -> Iterator[Span]:
+    """The values of the key, up to the answer that has no explanation. Each operation takes effect as early as the
+    order lets it."""
+    model, at, since, state = key.model, 0.0, 0.0, key.model._start(key.key)
+    for op, after in zip(key.order, key.states(), strict=True):
+        at = max(at, op.start)
+        if after != state:
+            yield _value(model._text(state), since, at)
+            since, state = at, after
+    yield _value(model._text(state), since, max(min([end, *(op.end for op in key.stuck)]), since))
+
+
+def _value(text: str, since: float, until: float) -> Span:
+    return Span("state", since, until, shortened(f"is {text}"), shortened(text.partition(", version")[0]))
+
+
+def shortened(text: str) -> str:
+    """Without the middle of a long value. Otherwise a page with many large values has tens of megabytes."""
+    return text if len(text) <= LONGEST else f"{text[: LONGEST // 2]} ... {text[-LONGEST // 3 :]}"
+
+
+def _window(ops: list[Op], key: KeyVerdict) -> list[Op]:
+    if len(ops) <= AROUND or not key.stuck:
+        return ops[-AROUND:] if key.stuck else ops[:AROUND]
+    at = next((i for i, op in enumerate(ops) if op.start >= min(s.start for s in key.stuck)), len(ops))
+    first = max(0, min(at - AROUND * 2 // 3, len(ops) - AROUND))
+    return ops[first : first + AROUND]
+
+
+def _words(op: Op) -> str:
+    match op.op, op.result:
+        case "get", "ok":
+            return f"got {text_of(op.value)}"
+        case "put", "ok" | "maybe":
+            return f"put {text_of(op.value)}"
+        case _, "ok" | "maybe":
+            told = op.value if op.answer is NOT_TOLD else op.answer
+            return op.op if told is None or op.op == "txn" else f"{op.op} {text_of(told)}"
+        case _:
+            return op.result

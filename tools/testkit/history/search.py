@@ -1,0 +1,566 @@
+"""Is there one order of all operations that explains every answer?
+
+This is the search of Wing and Gong in the form of Lowe (2017), for any `Model`. It looks at one key after another. It
+remembers each combination of finished operations and state that it has seen, and never tries one twice.
+
+Operations with an unknown outcome make this slow: each may or may not have happened. These rules keep it fast, and do
+not change the result:
+
+* If an operation that never changes the state is possible now, it comes now.
+* Of several known operations that have the same effect and whose answers say nothing, the one that ended first comes
+  first. Unknown ones that have the same effect are tried in the order of their start.
+* Unknown operations are tried last. If there is no solution after some of them, there is none after more of them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from copy import copy
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from operator import le
+from typing import Any, Final, NamedTuple, TypeVar
+
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, frozen, text_of
+
+T = TypeVar("T")
+
+STEPS_MAX = 3_000_000
+"""How many steps the search may take for one key. After that, the verdict is "unknown"."""
+
+
+class Impossible(Enum):
+    """The type of `IMPOSSIBLE`."""
+
+    IMPOSSIBLE = "impossible"
+
+
+IMPOSSIBLE: Final = Impossible.IMPOSSIBLE
+"""Instead of a state: the operation cannot have had this answer."""
+
+
+# --- the verdict -----------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class KeyVerdict:
+    """The result for one key: "ok", "illegal" or "unknown". `ops` is how many operations did happen.
+
+    `order` is the longest explanation that was found; if the verdict is "ok", it has all operations. `stuck` are the
+    operations of which none could come next. `conflict` is the smallest part of the history that is wrong: these
+    answers contradict each other, whatever the other operations did. It is empty if that would take too long to find.
+    `why` says in words what is wrong with them, if the model can.
+    """
+
+    model: Model = field(repr=False)
+    key: bytes
+    verdict: str
+    ops: int
+    steps: int = 0
+    order: tuple[Op, ...] = ()
+    stuck: tuple[Op, ...] = ()
+    conflict: tuple[Op, ...] = ()
+    why: tuple[str, ...] = ()
+
+    def states(self) -> Iterator[Any]:
+        """The state after each operation of `order`."""
+        state = self.model._start(self.key)
+        for op in self.order:
+            after = (self.model._effect if op.result == "maybe" else self.model._step)(state, op)
+            state = state if after is IMPOSSIBLE else after
+            yield state
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The result for a history: "ok", "illegal" or "unknown"."""
+
+    keys: list[KeyVerdict] = field(default_factory=list)
+
+    @property
+    def rule(self) -> str:
+        """What the history should be."""
+        return self.keys[0].model._rule if self.keys else Model._rule
+
+    @property
+    def verdict(self) -> str:
+        """The worst verdict of all keys."""
+        found = {key.verdict for key in self.keys}
+        return next((word for word in ("illegal", "unknown") if word in found), "ok")
+
+    @property
+    def failed(self) -> list[KeyVerdict]:
+        """The keys whose verdict is not "ok"."""
+        return [key for key in self.keys if key.verdict != "ok"]
+
+    def __str__(self) -> str:
+        if self.verdict == "ok":
+            return f"{self.rule}: {sum(k.ops for k in self.keys)} operations on {len(self.keys)} keys"
+        worst = self.failed[0]
+        return "\n".join([headline(worst), *(f"  {line}" for line in reasons(worst))])
+
+
+def headline(key: KeyVerdict) -> str:
+    """What is wrong with a key, in one line."""
+    if key.why:
+        return f"not {key.model._rule}: {key.why[0]}"
+    name = f"key {text_of(key.key)}: " if key.key else ""
+    return f"{name}{key.verdict}, {len(key.order)} of {key.ops} operations explained"
+
+
+def reasons(key: KeyVerdict) -> Iterator[str]:
+    """The lines below it."""
+    yield from key.why[1:]
+    if not key.why:
+        yield from (f"last explained: {op}" for op in key.order[-3:])
+        yield from (f"cannot follow: {op}" for op in key.stuck[:5])
+    if key.conflict:
+        yield "the smallest part that is wrong:"
+        yield from (f"  {place}. {op}" for place, op in enumerate(key.conflict[:SHOWN], 1))
+        if len(key.conflict) > SHOWN:
+            yield f"  and {len(key.conflict) - SHOWN} more"
+
+
+SHOWN = 20
+"""How many operations of a conflict are printed."""
+EXPLAINED = 3
+"""For so many keys the smallest part that is wrong is searched."""
+
+
+# --- models ----------------------------------------------------------------------------------------------------------
+
+
+class Model:
+    """What an object does if operations come one after another. The judges compare it with what clients were told.
+
+    For an object of your own, write a subclass with `initial` and `apply`. States must be hashable, so use tuples and
+    frozensets. Each key of a history is an object of its own, and starts with `initial`.
+    """
+
+    initial: Any = None
+    """The state at the beginning. `Model(...)` replaces it."""
+    ops: tuple[str, ...] = ()
+    """The names of the operations. If it is empty, every name is allowed."""
+    reads: tuple[str, ...] = ()
+    """Those that never change the state. The search is faster if it knows them."""
+    any_client = False
+    """Whether it makes no difference which client does an operation. The search is faster then."""
+    _rule = "linearizable"
+    _without_value: tuple[str, ...] = ()
+    """The operations that take nothing and return something."""
+
+    def __init__(self, initial: Any = NOT_TOLD) -> None:
+        if initial is not NOT_TOLD:
+            self.initial = frozen(initial)
+
+    def apply(self, state: Any, op: Op) -> tuple[Any, Any] | None:
+        """Do an operation: return the new state and the answer. Return None if the object refuses the operation in this
+        state; clients then record the result "refused", or the answer False. `op` has the fields `op` (the name), `value`
+        and `client`."""
+        raise NotImplementedError
+
+    def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
+        """Check a history, key by key. The search takes at most `steps_max` steps for each."""
+        by_key: dict[bytes, list[Op]] = defaultdict(list)
+        for op in history:
+            by_key[op.key].append(op)
+        found: list[KeyVerdict] = []
+        failed = 0
+        for key, ops in sorted(by_key.items()):
+            verdict = self._search(key, ops, steps_max).run()
+            if verdict.verdict == "illegal" and failed < EXPLAINED:
+                failed += 1
+                verdict = replace(verdict, conflict=Conflict(self, key, ops).smallest(verdict.stuck))
+            found.append(verdict)
+        return Verdict(found)
+
+    def _has_answer(self, op: Op) -> bool:
+        """Whether the outcome of an operation says something that could be wrong."""
+        if op.result in ("maybe", "failed"):
+            return False
+        return op.result != "ok" or op.answer is not NOT_TOLD or (op.op == "get" and isinstance(op.value, bytes))
+
+    def _from_file(self, op: Op) -> Op:
+        """An operation of a file as it is meant. Raises `ValueError` if its answer is of a kind that cannot be checked."""
+        return op
+
+    def _left_out(self, op: Op) -> str:
+        """In words, what kind of thing in an operation is not checked. Empty if there is none."""
+        is_told = op.answer not in (NOT_TOLD, None, False) or (op.op == "get" and op.value)
+        if is_told and op.result in ("maybe", "failed") and not op.happened:
+            return "the answers of operations whose result is maybe or failed"
+        return ""
+
+    # What the search needs. The judges of this package make it faster by overriding these.
+
+    def _start(self, key: bytes) -> Any:
+        """The state of a key at the beginning."""
+        return self.initial
+
+    def _step(self, state: Any, op: Op) -> Any:
+        """The state after an operation whose answer is known, or `IMPOSSIBLE`."""
+        done = self.apply(state, op)
+        if done is None:
+            return state if op.result != "ok" or op.answer is False else IMPOSSIBLE
+        after, answer = done
+        told = op.answer
+        if op.result == "no key":
+            told = None
+        elif told is NOT_TOLD and op.op == "get" and isinstance(op.value, bytes) and op.result == "ok":
+            return after if self._got(state, op, answer) else IMPOSSIBLE
+        right = told is NOT_TOLD or answer == told or frozen(answer) == told
+        return after if right and op.result in ("ok", "no key") else IMPOSSIBLE
+
+    def _got(self, state: Any, op: Op, answer: Any) -> bool:
+        """Whether a "get", which has what it returned in `value`, got this answer. A model may also compare that by itself:
+        then it answers nothing, and refuses another value."""
+        if answer is None or answer is True:
+            return self.apply(state, replace(op, value=op.value + b"?")) is None
+        return bool(op.value == (answer if isinstance(answer, bytes) else str(answer).encode()))
+
+    def _effect(self, state: Any, op: Op) -> Any:
+        """The state after an operation whose outcome is unknown, if it did take effect."""
+        done = self.apply(state, op)
+        return IMPOSSIBLE if done is None else done[0]
+
+    def _same(self, op: Op) -> Hashable:
+        """Equal for operations that have the same effect in every state."""
+        return (op.op, op.value) if self.any_client else (op.op, op.value, op.client)
+
+    def _commutes(self, ops: Sequence[Op]) -> bool:
+        """Whether these operations lead to the same state in every order."""
+        return False
+
+    def _shown(self, op: Op) -> Any:
+        """The state right after an operation, if its answer shows all of it, or else `IMPOSSIBLE`."""
+        return IMPOSSIBLE
+
+    def _part(self, op: Op) -> Any:
+        """For objects whose values do not influence each other: the value. If the operations with one value are left out, a
+        possible history stays possible. `NOT_TOLD` for operations that must stay."""
+        return NOT_TOLD
+
+    def _starting(self, key: bytes, state: Any) -> Model:
+        """The same model with another state at the beginning."""
+        other = copy(self)
+        other.initial = state
+        return other
+
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+        """Divide the operations into those that did happen, and those that may have happened."""
+        known: list[Known] = []
+        unknown: dict[Hashable, list[Op]] = defaultdict(list)
+        for op in ops:
+            if op.result == "failed" or op.happened is False:
+                continue
+            if op.result != "maybe":
+                known.append(Known(op, op))
+            elif op.happened:
+                known.append(Known(replace(op, result="ok", end=FOREVER), op))
+            elif op.op not in self.reads:
+                unknown[self._same(op)].append(op)
+        return Sorted.of(known, unknown.values())
+
+    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+        """The search for an order of the operations of one key."""
+        return Search(self, key, ops, steps_max)
+
+    def _text(self, state: Any) -> str:
+        """A state in words, for pictures."""
+        return text_of(state)
+
+
+class Known(NamedTuple):
+    """An operation that did happen: as the search uses it, perhaps with a narrower time, and as it was told. If it would have
+    to end before it begins, it is impossible. If several may come next, the search begins with the lowest `rank`."""
+
+    op: Op
+    told: Op
+    rank: float = 0.0
+
+
+class Sorted(NamedTuple):
+    """The operations of a key: those that did happen, and classes of unknown ones that have the same effect. All are
+    ordered by their start."""
+
+    known: list[Known]
+    unknown: list[list[Op]]
+
+    @classmethod
+    def of(cls, known: Iterable[Known], unknown: Iterable[Iterable[Op]]) -> Sorted:
+        """Bring them into order."""
+        classes = [sorted(ops, key=lambda op: op.start) for ops in unknown]
+        return cls(
+            sorted(known, key=lambda one: (one.op.start, one.op.end)),
+            sorted(classes, key=lambda ops: (ops[0].start, str(ops[0]))),
+        )
+
+
+# --- the search ------------------------------------------------------------------------------------------------------
+
+
+Node = tuple[int, int, tuple[int, ...], Any]
+"""A position in the search: (all operations before this number are done, a bit mask of those after it that are done,
+how many operations of each class have happened, the state)."""
+
+
+@dataclass(slots=True)
+class Place:
+    """A position on the stack, with what may come next; the most promising is the last. `until` is the time by which one
+    of the known operations must have happened. `blocked`: one of them is impossible now. `complete`: the options have the
+    unknown operations, too, or need not have them."""
+
+    node: Node
+    options: list[tuple[Op, Node]]
+    until: float
+    blocked: bool
+    complete: bool
+
+
+class Search:
+    """A depth-first search with a stack of its own."""
+
+    def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int) -> None:
+        self.model = model
+        self.key = key
+        self.known, self.classes = model._sort_out(ops)
+        self.starts = [one.op.start for one in self.known]
+        self.ends = [one.op.end for one in self.known]
+        self.silent = [one.op.op in model.reads or one.op.result != "ok" for one in self.known]
+        """Whether an operation has no effect, whenever it happens: it reads, or was refused. (It may still show something
+        about the state that was not known.)"""
+        self.left = steps_max
+        self.steps_max = steps_max
+        self.seen: dict[tuple[int, int, Any], list[tuple[int, ...]]] = {}
+        self.commutes = model._commutes(ops)
+        self.ranked = any(one.rank for one in self.known)
+
+    def run(self) -> KeyVerdict:
+        """Search until all operations are explained, or nothing is left to try."""
+        total = len(self.known)
+        never = [one.told for one in self.known if one.op.start > one.op.end]
+        if never:
+            return KeyVerdict(self.model, self.key, "illegal", total, stuck=tuple(never))
+        path: list[Op] = []
+        place = self.place((0, 0, (0,) * len(self.classes), self.model._start(self.key)))
+        best: tuple[int, list[Op], Node] = (-1, [], place.node)
+        stack = [place]
+        while stack:
+            place = stack[-1]
+            low, bits = place.node[:2]
+            if low == total:
+                return self._verdict("ok", path, place.node)
+            if not place.options and not place.complete:
+                place.options, place.complete = self.unknown(place), True
+            if not place.options or self.left <= 0:
+                done = low + bits.bit_count()
+                if done > best[0]:
+                    best = (done, list(path), place.node)
+                if self.left <= 0:
+                    return self._verdict("unknown", *best[1:])
+                stack.pop()
+                if path:
+                    path.pop()
+                continue
+            op, after = place.options.pop()
+            self.left -= 1
+            if self._is_new(after):
+                path.append(op)
+                stack.append(self.place(after))
+        return self._verdict("illegal", *best[1:])
+
+    def step(self, state: Any, op: Op) -> Any:
+        """See `Model._step`."""
+        return self.model._step(state, op)
+
+    def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
+        """The counts of unknown operations that make a difference for the rest of the search."""
+        return counts
+
+    def place(self, node: Node) -> Place:
+        """The known operations that may come next."""
+        low, bits, counts, state = node
+        indexes, until = self.open(low, bits)
+        if self.ranked and len(indexes) > 1:
+            indexes.sort(key=lambda index: self.known[index].rank)
+        options: list[tuple[Op, Node]] = []
+        blocked = False
+        for index in reversed(indexes):
+            op, told, _ = self.known[index]
+            after = self.step(state, op)
+            if after is IMPOSSIBLE:
+                blocked = True
+            elif self.silent[index] and (after is state or after == state):
+                return Place(node, [(told, (*_done(low, bits, index), counts, state))], until, False, True)
+            else:
+                options.append((told, (*_done(low, bits, index), counts, after)))
+        return Place(node, options, until, blocked, not self.classes)
+
+    def unknown(self, place: Place) -> list[tuple[Op, Node]]:
+        """The unknown operations that may come next."""
+        if self.commutes and not place.blocked:
+            return []  # they can as well come later
+        low, bits, counts, state = place.node
+        options: list[tuple[Op, Node]] = []
+        for number, ops in enumerate(self.classes):
+            count = counts[number]
+            if count == len(ops) or ops[count].start > place.until:
+                continue
+            after = self.model._effect(state, ops[count])
+            if after is not IMPOSSIBLE and after != state:
+                options.append((ops[count], (low, bits, with_one_more(counts, number), after)))
+        return options
+
+    def open(self, low: int, bits: int) -> tuple[list[int], float]:
+        """The known operations that may come next, and the time by which one of them must have happened."""
+        found: list[int] = []
+        until = FOREVER
+        starts, ends = self.starts, self.ends
+        for index in range(low, len(starts)):
+            if bits >> (index - low) & 1:
+                continue
+            if starts[index] > until:
+                break
+            found.append(index)
+            until = min(until, ends[index])
+        found = [index for index in found if starts[index] <= until]
+        return self._first_of_equals(found) if len(found) > 1 else found, until
+
+    def _first_of_equals(self, found: list[int]) -> list[int]:
+        """Without those that have the same effect as another one that ended earlier."""
+        first: dict[Hashable, int] = {}
+        for index in found:
+            op = self.known[index].op
+            blind = op.answer is NOT_TOLD and op.now is None and op.result == "ok"
+            same = self.model._same(op) if blind else index
+            if same not in first or self.ends[index] < self.ends[first[same]]:
+                first[same] = index
+        return found if len(first) == len(found) else sorted(first.values())
+
+    def _is_new(self, node: Node) -> bool:
+        """Whether this is new: there was no such position with the same or fewer unknown operations."""
+        low, bits, counts, state = node
+        used = self.used(counts)
+        known = self.seen.setdefault((low, bits, state), [])
+        if any(all(map(le, before, used)) for before in known):
+            return False
+        known[:] = [before for before in known if not all(map(le, used, before))]
+        known.append(used)
+        return True
+
+    def _verdict(self, word: str, path: list[Op], node: Node) -> KeyVerdict:
+        stuck = [self.known[index].told for index in self.open(*node[:2])[0]]
+        steps = self.steps_max - self.left
+        return KeyVerdict(self.model, self.key, word, len(self.known), steps, tuple(path), tuple(stuck))
+
+
+def with_one_more(counts: tuple[int, ...], number: int) -> tuple[int, ...]:
+    """One more operation of this class has happened."""
+    return (*counts[:number], counts[number] + 1, *counts[number + 1 :])
+
+
+def _done(low: int, bits: int, index: int) -> tuple[int, int]:
+    bits |= 1 << (index - low)
+    while bits & 1:
+        bits >>= 1
+        low += 1
+    return low, bits
+
+
+# --- the smallest part that is wrong ---------------------------------------------------------------------------------
+
+TRY_STEPS = 20_000
+CONFLICT_STEPS = 200_000
+"""How many steps one try may take, and all tries for a key together: about a second."""
+
+
+class Conflict:
+    """Finds few operations of one key whose answers contradict each other.
+
+    It begins with a late operation whose answer shows the whole state, and leaves out what had ended before. Then it takes
+    back what single answers say: such an operation may have happened at any time after its start, or never. If the history
+    is still impossible, the answer is not a part of the conflict.
+    """
+
+    def __init__(self, model: Model, key: bytes, ops: Sequence[Op]) -> None:
+        self.model = model
+        self.key = key
+        self.ops = sorted(ops, key=lambda op: op.start)
+        self.left = CONFLICT_STEPS
+
+    def smallest(self, stuck: Sequence[Op]) -> tuple[Op, ...]:
+        """The operations, ordered by their start. `stuck` is where the search ended. Empty if this takes too long."""
+        if found := self._values():
+            return found
+        until = min((op.end for op in stuck), default=FOREVER)
+        ops = [op for op in self.ops if op.start <= until]
+        shown = [(op, self.model._shown(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
+        begins = [(op, state) for op, state in shown if state is not IMPOSSIBLE]
+        place = 0
+        while place < len(begins):
+            begin, state = begins[place]
+            model = self.model._starting(self.key, state)
+            near = [op for op in ops if op.end >= begin.start and op is not begin]
+            before = [weaker for op in near if op.start <= begin.end and (weaker := self._weaker(op)) is not None]
+            facts = [op for op in near if op.start > begin.end]
+            if self._is_wrong(model, before, facts):
+                return (begin, *self._facts(model, before, facts))
+            place = 2 * place + 1
+        return self._facts(self.model, [], ops) if self._is_wrong(self.model, [], ops) else ()
+
+    def _values(self) -> tuple[Op, ...]:
+        """If the values do not influence each other: the operations with as few values as possible."""
+        parts = {op: self.model._part(op) for op in self.ops}
+        values = [part for part in dict.fromkeys(parts.values()) if part is not NOT_TOLD]
+
+        def only(kept: list[Any]) -> list[Op]:
+            there = {NOT_TOLD, *kept}
+            return [op for op in self.ops if parts[op] in there]
+
+        if not values or not self._is_wrong(self.model, [], self.ops):
+            return ()
+        kept = fewest(values, lambda kept: self._is_wrong(self.model, [], only(kept)))
+        return tuple(op for op in only(kept) if op.result != "maybe")
+
+    def _facts(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
+        """As few answers as possible. The answers of the other operations are taken back."""
+        facts = [op for op in ops if op.result != "maybe" or op.happened is not None]
+        weak = before + [op for op in ops if op.result == "maybe" and op.happened is None]
+        weaker = {id(op): self._weaker(op) for op in facts}
+
+        def is_wrong(kept: list[Op]) -> bool:
+            there = set(map(id, kept))
+            taken = [op for number, op in weaker.items() if number not in there and op is not None]
+            return self._is_wrong(model, weak + taken, kept)
+
+        return tuple(fewest(facts, is_wrong))
+
+    def _weaker(self, op: Op) -> Op | None:
+        """The operation without its answer. None if it cannot have had an effect."""
+        if op.op in self.model.reads or op.result not in ("ok", "maybe", "failed"):
+            return None
+        return replace(op, version=None, end=FOREVER, result="maybe", answer=NOT_TOLD, now=None, happened=None)
+
+    def _is_wrong(self, model: Model, weak: list[Op], facts: list[Op]) -> bool:
+        """Whether these facts cannot be explained, whatever the weak operations did."""
+        if self.left <= 0:
+            return False
+        found = model._search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
+        self.left -= found.steps + 1
+        return found.verdict == "illegal"
+
+
+def fewest(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
+    """Leave out as many items as possible, first many at once, then single ones. The rest is still wrong."""
+    part = (len(items) + 1) // 2
+    while part:
+        before, begin = len(items), 0
+        while begin < len(items):
+            fewer = items[:begin] + items[begin + part :]
+            if is_wrong(fewer):
+                items = fewer
+            else:
+                begin += part
+        part = part // 2 if part > 1 else int(len(items) < before)
+    return items

@@ -1,0 +1,548 @@
+"""The judge for transactions that append to lists, and read them.
+
+A list shows the order in which its elements were appended. So one read tells who wrote before whom, and the transactions
+form a graph. This is the idea of Elle (Kingsbury and Alvaro, 2020). Its edges:
+
+    ww    the one appended to a list before the other
+    wr    the one appended what the other read
+    rw    the one read a list without what the other appended
+    rt    the one ended before the other began
+
+A cycle in this graph has no explanation. Its edges say what is wrong, in Adya's words:
+
+    G0          only ww: two transactions wrote in each other's middle
+    G1a         somebody read what an aborted transaction had appended
+    G1b         somebody read what a transaction had appended before it was done
+    G1c         ww and wr: information flows in a circle
+    G-single    with one rw: for example a lost update, or a read that saw one half of a transaction
+    G2          with several rw: for example write skew
+
+Snapshot isolation allows only cycles in which two rw follow each other (Cerone and Gotsman, 2016). So at this level a G2 is
+looked at again, and is "G-nonadjacent" if it has another cycle: for example a long fork.
+
+If the cycle needs an rt edge, the name ends in "-realtime". A transaction with an unknown outcome counts if somebody has
+read what it appended.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, frozen, text_of
+from shardkv.tools.testkit.history.search import STEPS_MAX, KeyVerdict, Model, Verdict
+
+FORBIDDEN = {
+    "read uncommitted": ("G0",),
+    "read committed": ("G0", "G1a", "G1b", "G1c"),
+    "snapshot isolation": ("G0", "G1a", "G1b", "G1c", "G-single", "G-nonadjacent"),
+    "serializable": ("G0", "G1a", "G1b", "G1c", "G-single", "G2"),
+}
+"""The anomalies that each level of isolation forbids. "strict serializable" forbids all, also those in real time."""
+NEVER = ("internal", "impossible read")
+"""Anomalies that no level allows. With these the graph would make no sense."""
+
+CYCLES = (
+    ("G0", "ww", ("ww",)),
+    ("G1c", "wr", ("ww", "wr")),
+    ("G-single", "rw", ("ww", "wr")),
+    ("G2", "rw", ("ww", "wr", "rw")),
+)
+"""The name of the anomaly, the kind of one edge of the cycle, and the kinds of all others."""
+
+REPORTED = 10
+"""How many anomalies a verdict has at most."""
+VISITED_MAX = 2_000_000
+"""How many edges the search for short cycles may follow."""
+
+
+class Step(NamedTuple):
+    """A step of a transaction: `found` is what it read, or None if it appended `element`."""
+
+    key: Any
+    element: Any = None
+    found: tuple[Any, ...] | None = None
+
+
+class Read(NamedTuple):
+    """Transaction `number` read a list. The first `others` elements are those that it had not appended itself."""
+
+    number: int
+    key: Any
+    found: tuple[Any, ...]
+    others: int
+
+
+class Edge(NamedTuple):
+    """From one transaction to another that comes later. `key` is the list that shows it."""
+
+    to: int
+    kind: str = ""
+    key: Any = None
+
+
+class Anomaly(NamedTuple):
+    """Something that no order explains: its name, the transactions, and what is wrong in words."""
+
+    name: str
+    ops: tuple[Op, ...]
+    why: tuple[str, ...]
+
+
+class AppendModel(Model):
+    """Lists that transactions append to and read. The operation is "txn". Its value is a list of steps: ["append", LIST,
+    ELEMENT] or ["r", LIST, null]. The answer has the same steps, with what was read instead of null.
+
+    No element may be appended to a list twice. `initial` has the elements that lists have at the beginning, and
+    `isolation` is what the transactions should be: "read uncommitted", "read committed", "snapshot isolation",
+    "serializable" or "strict serializable".
+    """
+
+    ops = ("txn",)
+
+    def __init__(
+        self, initial: Mapping[Any, Iterable[Any]] | None = None, isolation: str = "strict serializable"
+    ) -> None:
+        super().__init__()
+        self.initial = {frozen(key): frozen(list(elements)) for key, elements in (initial or {}).items()}
+        if isolation not in (*FORBIDDEN, "strict serializable"):
+            raise ValueError(f"isolation is one of {', '.join((*FORBIDDEN, 'strict serializable'))}, not {isolation!r}")
+        self._rule = isolation
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`. Only reads show an order."""
+        return any(step.found is not None for step in steps_of(op))
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        if op.result != "ok" or not op.value:
+            return op
+        asked = steps_of(replace(op, answer=op.value))
+        if op.answer is NOT_TOLD:
+            if any(step.found for step in asked):
+                raise ValueError("what a read has in value would not be checked: put what it returned into answer")
+        elif [step for step in asked if step.found is None] != [step for step in steps_of(op) if step.found is None]:
+            raise ValueError("the answer of a transaction has other appends than its value")
+        return op
+
+    def _left_out(self, op: Op) -> str:
+        """See `Model`."""
+        return "the keys of transactions: lists of one name are the same list" if op.key else super()._left_out(op)
+
+    def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
+        """Check all transactions together. Raises `ValueError` if an element was appended twice."""
+        transactions = _Transactions([*map(_settled, history)], self.initial)
+        forbidden = FORBIDDEN.get(self._rule)
+        count = len(transactions.ops)
+        found = [
+            KeyVerdict(self, b"", "illegal", count, stuck=one.ops, conflict=one.ops, why=(one.name, *one.why))
+            for one in transactions.anomalies(self._rule)
+            if forbidden is None or one.name in (*forbidden, *NEVER)
+        ]
+        return Verdict(found[:REPORTED] or [KeyVerdict(self, b"", "ok", count)])
+
+
+def _settled(op: Op) -> Op:
+    """With the outcome that the server's log has shown. If it did happen, then at any time after its start."""
+    if op.result != "maybe" or op.happened is None:
+        return op
+    return replace(op, result="ok", end=FOREVER) if op.happened else replace(op, result="failed")
+
+
+def steps_of(op: Op) -> list[Step]:
+    """The steps of a transaction. Reads whose result nobody knows are left out. Raises `ValueError`."""
+    steps: list[Step] = []
+    told = op.result == "ok" and op.answer is not NOT_TOLD
+    for step in (op.answer if told else op.value) or ():
+        match step:
+            case ("append", key, element):
+                steps.append(Step(key, element))
+            case ("r" | "read", key, None | tuple() as found):
+                if told:
+                    steps.append(Step(key, None, found or ()))
+            case _:
+                raise ValueError(
+                    f'a step is ["append", LIST, ELEMENT] or ["r", LIST, ELEMENTS], not {text_of(step)}: {op}'
+                )
+    return steps
+
+
+class _Transactions:
+    """The transactions of a history, and what each must have seen of the others."""
+
+    def __init__(self, ops: Sequence[Op], initial: Mapping[Any, tuple[Any, ...]]) -> None:
+        self.ops = ops
+        self.steps = [steps_of(op) for op in ops]
+        self.initial = initial
+        self.longest: dict[Any, tuple[Any, ...]] = dict(initial)
+        """The longest value of each list that somebody read."""
+        self.reader: dict[Any, int] = {}
+        """Who read that."""
+        self.writer: dict[tuple[Any, Any], int] = {}
+        """By list and element: who appended it."""
+        self.last: dict[tuple[int, Any], Any] = {}
+        """By transaction and list: the last element that it appended."""
+        self.previous: dict[tuple[Any, Any], Any] = {}
+        """By list and element: what its transaction had appended to the list just before, if anything."""
+        for number, steps in enumerate(self.steps):
+            for step in steps:
+                if step.found is None:
+                    known = step.element in initial.get(step.key, ()) or (step.key, step.element) in self.writer
+                    if known:
+                        raise ValueError(f"{text_of(step.element)} is appended to list {step.key} twice: {ops[number]}")
+                    self.writer[step.key, step.element] = number
+                    if (number, step.key) in self.last:
+                        self.previous[step.key, step.element] = self.last[number, step.key]
+                    self.last[number, step.key] = step.element
+        self.reads = [read for number in range(len(ops)) for read in self._reads(number)]
+
+    def _reads(self, number: int) -> Iterator[Read]:
+        """What a transaction read, and how much of it others had appended."""
+        own: dict[Any, int] = defaultdict(int)
+        for key, _, found in self.steps[number]:
+            if found is None:
+                own[key] += 1
+            else:
+                yield Read(number, key, found, len(found) - own[key])
+
+    def anomalies(self, isolation: str) -> Iterator[Anomaly]:
+        """All that was found. Cycles are searched only if each read is possible by itself."""
+        wrong = list(self._internal(repeatable=isolation not in ("read uncommitted", "read committed")))
+        if not wrong:
+            wrong += [one for read in self.reads for one in self._read(*read)]
+        yield from wrong
+        if not any(one.name in NEVER for one in wrong):
+            graph = _Graph(self, realtime=isolation not in FORBIDDEN)
+            yield from graph.anomalies(snapshots=isolation == "snapshot isolation")
+
+    def _internal(self, *, repeatable: bool) -> Iterator[Anomaly]:
+        """Transactions that do not see what they did themselves. If reads are `repeatable`, all reads of a list in one
+        transaction show the same of the others."""
+        for op, steps in zip(self.ops, self.steps, strict=True):
+            known: dict[Any, tuple[Any, ...]] = {}
+            added: dict[Any, tuple[Any, ...]] = defaultdict(tuple)
+            for key, element, found in steps:
+                if found is None:
+                    added[key] += (element,)
+                    if key in known and element in known[key]:
+                        why = f"1 read {text_of(element)} in list {key} before it appended that itself"
+                        yield Anomaly("internal", (op,), (why,))
+                        break
+                    continue
+                others = found[: max(len(found) - len(added[key]), 0)]
+                if found != others + added[key]:
+                    yield Anomaly("internal", (op,), (f"1 does not see in list {key} what it did itself",))
+                    break
+                if repeatable and known.get(key, others) != others:
+                    yield Anomaly("internal", (op,), (f"1 read list {key} twice, and saw a change by others",))
+                    break
+                known[key] = max(known.get(key, ()), others, key=len)
+
+    def _read(self, number: int, key: Any, found: tuple[Any, ...], others: int) -> Iterator[Anomaly]:
+        """What is wrong with one read, whatever the others did."""
+        op, longest = self.ops[number], self.longest.get(key, ())
+        shorter, longer = sorted((found, longest), key=len)
+        if longer[: len(shorter)] != shorter or len(found) < len(self.initial.get(key, ())):
+            ops = (op, self.ops[self.reader[key]]) if key in self.reader else (op,)
+            why = f"list {key} was {text_of(found)} and {text_of(longest)}: none is the beginning of the other"
+            yield Anomaly("impossible read", ops, (why,))
+            return
+        if len(found) > len(longest):
+            if len(set(found)) < len(found):
+                yield Anomaly("impossible read", (op,), (f"1 read an element of list {key} twice",))
+            self.longest[key], self.reader[key] = found, number
+        for place, element in enumerate(found[len(longest) :], len(longest)):
+            writer = self.writer.get((key, element))
+            if writer is None:
+                why = f"1 read {text_of(element)} in list {key}, and nobody appended it"
+                yield Anomaly("impossible read", (op,), (why,))
+            elif self.ops[writer].result in ("failed", "refused"):
+                why = f"2 read {text_of(element)} in list {key}, and 1, which appended it, was aborted"
+                yield Anomaly("G1a", (self.ops[writer], op), (why,))
+            elif (key, element) in self.previous and (first := self.previous[key, element]) not in found[:place]:
+                why = f"2 read {text_of(element)} in list {key}, but not after {text_of(first)}, which 1 appended first"
+                yield Anomaly("impossible read", (self.ops[writer], op), (why,))
+        writer = self.writer.get((key, found[others - 1])) if others else None
+        if writer is not None and writer != number and self.last[writer, key] != found[others - 1]:
+            why = f"2 read list {key} before 1 had appended {text_of(self.last[writer, key])}, too"
+            yield Anomaly("G1b", (self.ops[writer], op), (why,))
+
+
+class _Graph:
+    """Which transaction comes before which. The nodes are the numbers of the transactions. Further nodes stand for a moment:
+    after all reads of a list, or after the end of a transaction."""
+
+    def __init__(self, transactions: _Transactions, *, realtime: bool) -> None:
+        self.ops = transactions.ops
+        self.edges: list[list[Edge]] = [[] for _ in self.ops]
+        self.visited = 0
+        longest, writer = transactions.longest, transactions.writer
+        shown = {key: set(elements) for key, elements in longest.items()}
+        happened = {number for number, op in enumerate(self.ops) if op.result == "ok"}
+        happened |= {number for (key, element), number in writer.items() if element in shown.get(key, ())}
+        later: dict[Any, dict[int, None]] = defaultdict(dict)
+        """By list: who appended elements that nobody read. They come after those that were read."""
+        for (key, element), number in writer.items():
+            if number in happened and element not in shown.get(key, ()):
+                later[key][number] = None
+        self.later = later
+        self.unread: dict[int, list[Any]] = defaultdict(list)
+        """By transaction: the lists for which it is in `later`."""
+        for key, numbers in later.items():
+            for number in numbers:
+                self.unread[number].append(key)
+        moments = {key: len(self.ops) + place for place, key in enumerate(later)}
+        self.edges += [[Edge(number) for number in numbers] for numbers in later.values()]
+
+        def follow(kind: str, source: int, key: Any, length: int) -> None:
+            """An edge to whoever appended the next element after the first `length` ones."""
+            if length < len(longest.get(key, ())):
+                number = writer.get((key, longest[key][length]), source)
+                if number != source:
+                    self.edges[source].append(Edge(number, kind, key))
+            elif source in later.get(key, ()):
+                self.edges[source] += [Edge(number, kind, key) for number in later[key] if number != source]
+            elif key in moments:
+                self.edges[source].append(Edge(moments[key], kind, key))
+
+        for key, elements in longest.items():
+            for length, element in enumerate(elements, 1):
+                if (key, element) in writer:
+                    follow("ww", writer[key, element], key, length)
+        for number, key, found, others in transactions.reads:
+            source = writer.get((key, found[others - 1]), number) if others else number
+            if source != number:
+                self.edges[source].append(Edge(number, "wr", key))
+            follow("rw", number, key, others)
+        if realtime:
+            self._add_times(happened)
+
+    def _add_times(self, happened: Iterable[int]) -> None:
+        """Add the real-time order to the graph: a transaction that succeeded comes before each one that began after its
+        end. `happened` are the numbers of the transactions that took effect.
+
+        An edge for each such pair would be too many. So each end gets a helper node, and these nodes form a chain in order
+        of time.
+        """
+        begun = sorted(happened, key=lambda number: self.ops[number].start, reverse=True)
+        moment: list[Edge] = []  # what follows the last end
+        for number in sorted((n for n in begun if self.ops[n].result == "ok"), key=lambda n: self.ops[n].end):
+            while begun and self.ops[begun[-1]].start <= self.ops[number].end:
+                moment.append(Edge(begun.pop()))
+            after: list[Edge] = []
+            self.edges.append(after)
+            moment.append(Edge(len(self.edges) - 1))
+            self.edges[number].append(Edge(len(self.edges) - 1, "rt"))
+            moment = after
+        moment += map(Edge, begun)
+
+    # --- cycles -------------------------------------------------------------------------------------------------------
+
+    def anomalies(self, *, snapshots: bool) -> Iterator[Anomaly]:
+        """One for each group of transactions that all come before each other: the worst, with a short cycle. With
+        `snapshots`, it is a G2 only if snapshot isolation allows all cycles of the group."""
+        for group in _groups(self.edges, {"", "ww", "wr", "rw", "rt"}):
+            name, edges = self._worst(group)
+            if snapshots and name == "G2" and (cycle := self._without_two_rw(group)):
+                edges = self._joined(cycle)
+                name = "G-single" if sum(edge.kind == "rw" for _, edge in edges) < 2 else "G-nonadjacent"
+            numbers = {number: place for place, (number, _) in enumerate(edges, 1)}
+            why = [_words(edge, numbers[number], numbers[edge.to]) for number, edge in edges]
+            yield Anomaly(name, tuple(self.ops[number] for number in numbers), tuple(why))
+
+    def _worst(self, group: set[int]) -> tuple[str, list[tuple[int, Edge]]]:
+        for suffix, more in (("", ()), ("-realtime", ("rt",))):
+            for name, first, others in CYCLES:
+                inner = next(_groups(self.edges, {"", first, *others, *more}, group), None)
+                if inner is not None and (cycle := self._cycle(first, {"", *others, *more}, inner)):
+                    return name + suffix, self._joined(cycle)
+        raise AssertionError("a group without a cycle")
+
+    def _without_two_rw(self, group: set[int]) -> list[tuple[int, Edge]]:
+        """A cycle in which no rw edge follows another one. An empty list if there is none.
+
+        It is searched in a graph that has each node twice: the odd one is reached by rw, and is not left by it.
+        """
+        nodes = sorted(group)
+        places = {number: 2 * place for place, number in enumerate(nodes)}
+        doubled = [
+            [
+                edge._replace(to=places[edge.to] + (edge.kind == "rw" or (after_rw and not edge.kind)))
+                for edge in self._with_conflicts(number)
+                if edge.to in group and not (after_rw and edge.kind == "rw")
+            ]
+            for number in nodes
+            for after_rw in (False, True)
+        ]
+        inner = next(_groups(doubled, {"", "ww", "wr", "rw", "conflict"}), None)
+        if inner is None:
+            return []
+        walk = _round_trip(doubled, min(inner))
+        cycle = [(nodes[at // 2], edge._replace(to=nodes[edge.to // 2])) for at, edge in _each_once(walk)]
+        first = next(place for place, (number, _) in enumerate(cycle) if number < len(self.ops))
+        return cycle[first:] + cycle[:first]
+
+    def _with_conflicts(self, number: int) -> Iterator[Edge]:
+        """The edges of a node. With snapshots, two that append to the same list do not overlap. So the one that did not
+        see the other was the first, as with ww, even if no read shows the order of their elements."""
+        for edge in self.edges[number]:
+            if edge.kind == "rw":
+                ends = [edge.to] if edge.to < len(self.ops) else self.later[edge.key]
+                for key in self.unread.get(number, ()):
+                    yield from (Edge(end, "conflict", edge.key) for end in ends if end in self.later[key])
+        yield from self.edges[number]
+
+    def _cycle(self, first: str, others: set[str], group: set[int]) -> list[tuple[int, Edge]]:
+        """A short cycle with one edge of the kind `first`, and else only `others`. An empty list if there is none.
+
+        A cycle has an edge that goes back in time, so the search begins with those that go back farthest.
+        """
+        begins = [
+            (self._end(edge.to) - self.ops[number].start, number, edge)
+            for number in group
+            if number < len(self.ops)
+            for edge in self.edges[number]
+            if edge.kind == first and edge.to in group
+        ]
+        best: list[tuple[int, Edge]] = []
+        size, until = len(self.ops) + 1, self.visited + VISITED_MAX
+        for _, number, edge in sorted(begins, key=lambda begin: begin[:2]):
+            if size == 2 or self.visited > until:
+                break
+            path = self._path(edge.to, number, group, others, size)
+            if path is not None:
+                best = [(number, edge), *path]
+                size = sum(number < len(self.ops) for number, _ in best)
+        return best
+
+    def _end(self, number: int) -> float:
+        """When a transaction ended, or the first of those that come after a moment."""
+        if number < len(self.ops):
+            return self.ops[number].end
+        return min((self.ops[edge.to].end for edge in self.edges[number] if edge.to < len(self.ops)), default=0.0)
+
+    def _path(self, begin: int, end: int, group: set[int], kinds: set[str], size: int) -> list[tuple[int, Edge]] | None:
+        """The edges from one node to another, each with the number of the node that it leaves, over as few transactions as
+        possible. None if the whole cycle would have `size` transactions or more."""
+        came: dict[int, tuple[int, Edge] | None] = {}
+        waiting: deque[tuple[int, tuple[int, Edge] | None, int]] = deque([(begin, None, 1 + (begin < len(self.ops)))])
+        while waiting:
+            number, last, length = waiting.popleft()
+            if number in came:
+                continue
+            came[number] = last
+            if number == end:
+                path = []
+                while (step := came[number]) is not None:
+                    path.append(step)
+                    number = step[0]
+                return path[::-1]
+            for edge in self.edges[number]:
+                self.visited += 1
+                if edge.kind not in kinds or edge.to in came or edge.to not in group:
+                    continue
+                if edge.to >= len(self.ops) or edge.to == end:  # not one more transaction
+                    waiting.appendleft((edge.to, (number, edge), length))
+                elif length + 1 < size:
+                    waiting.append((edge.to, (number, edge), length + 1))
+        return None
+
+    def _joined(self, cycle: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
+        """The same without the nodes that stand for a moment. It begins with the transaction that began first."""
+        found: list[tuple[int, Edge]] = []
+        for number, edge in cycle:  # the first is a transaction
+            if number < len(self.ops):
+                found.append((number, edge))
+            else:
+                found[-1] = (found[-1][0], found[-1][1]._replace(to=edge.to))
+        first = min(range(len(found)), key=lambda place: self.ops[found[place][0]].start)
+        return found[first:] + found[:first]
+
+
+def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] | None = None) -> Iterator[set[int]]:
+    """Groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
+    count = len(graph)
+    index, low = [-1] * count, [0] * count
+    on_stack = [False] * count
+    stack: list[int] = []
+    number = 0
+    for root in range(count) if within is None else sorted(within):
+        if index[root] >= 0:
+            continue
+        work = [(root, iter(graph[root]))]
+        index[root] = low[root] = number
+        number += 1
+        stack.append(root)
+        on_stack[root] = True
+        while work:
+            node, edges = work[-1]
+            for to, kind, _ in edges:
+                if kind not in kinds or (within is not None and to not in within):
+                    continue
+                if index[to] < 0:
+                    index[to] = low[to] = number
+                    number += 1
+                    stack.append(to)
+                    on_stack[to] = True
+                    work.append((to, iter(graph[to])))
+                    break
+                if on_stack[to] and index[to] < low[node]:
+                    low[node] = index[to]
+            else:
+                work.pop()
+                if work and low[node] < low[work[-1][0]]:
+                    low[work[-1][0]] = low[node]
+                if low[node] == index[node]:
+                    place = len(stack) - 1
+                    while stack[place] != node:
+                        place -= 1
+                    group = stack[place:]
+                    del stack[place:]
+                    for one in group:
+                        on_stack[one] = False
+                    if len(group) > 1:
+                        yield set(group)
+
+
+def _round_trip(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, Edge]]:
+    """A shortest cycle through a node that is on one: its edges, each with the node that it leaves."""
+    came: dict[int, tuple[int, Edge]] = {}
+    waiting = deque([begin])
+    while begin not in came:
+        node = waiting.popleft()
+        for edge in graph[node]:
+            if edge.to not in came:
+                came[edge.to] = node, edge
+                waiting.append(edge.to)
+    walk = [came[begin]]
+    while walk[-1][0] != begin:
+        walk.append(came[walk[-1][0]])
+    return walk[::-1]
+
+
+def _each_once(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
+    """A cycle of the graph with two nodes for each transaction, which has only one of them. The part from an odd node to
+    its even one is a cycle by itself, because the even one has all edges of the odd one."""
+    while True:
+        places = {node: place for place, (node, _) in enumerate(walk)}
+        odd = next((node for node in places if node % 2 and node - 1 in places), None)
+        if odd is None:
+            return walk
+        walk = (walk[places[odd] :] + walk[: places[odd]])[: (places[odd - 1] - places[odd]) % len(walk)]
+        walk[0] = odd - 1, walk[0][1]
+
+
+def _words(edge: Edge, one: int, other: int) -> str:
+    """What an edge says about two transactions, by their places in the cycle."""
+    match edge.kind:
+        case "ww":
+            return f"{other} appended to list {edge.key} after {one}"
+        case "wr":
+            return f"{other} read what {one} had appended to list {edge.key}"
+        case "rw":
+            return f"{one} read list {edge.key} without what {other} appended"
+        case "conflict":
+            return f"{one} read list {edge.key} without what {other} appended, and both appended to the same list"
+    return f"{one} ended before {other} began"

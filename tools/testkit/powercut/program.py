@@ -1,0 +1,210 @@
+"""Any program under power cuts: record it, and run a check on the files that each cut may leave.
+
+The program runs in a copy of its folder, so that the files of the user stay as they are. What it prints is what it promises:
+the check gets, on its standard input, what the program had printed before the power was cut. If a line says that a document
+is saved, the check can insist on it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from shardkv.tools.cluster.processes import last_line
+from shardkv.tools.testkit.powercut.campaign import PATIENCE_S, Recorded
+from shardkv.tools.testkit.powercut.disk import BEGIN, Disk, Mark, Names, Recording, Resize, Step, Tree, Write
+from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace, read_recording, record
+
+FILES_BYTES_MAX = 16 << 20
+"""How much the folder of a program may hold. All of it is written once for each state."""
+MOST_NAMED = 5
+
+
+class CheckFails(Exception):
+    """The check does not accept what the program left, though there was no power cut."""
+
+
+class PrintedSoFar:
+    """A `Witness` of what the program has printed."""
+
+    def __init__(self) -> None:
+        self._text = ""
+
+    def take(self, step: Step) -> None:
+        """See `Witness`."""
+        if step.moment is BEGIN and isinstance(step.action, Mark):
+            self._text += step.action.text
+
+    def owed(self) -> dict[str, Any]:
+        """`printed` is the text."""
+        return {"printed": self._text}
+
+    def covered(self) -> dict[str, int]:
+        """See `Witness`."""
+        return {"lines printed": self._text.count("\n")}
+
+
+class CommandCheck:
+    """A `Check` that runs a command in the folder. Exit code 0 means that the files are right. Otherwise the last line that
+    the command wrote says what is wrong."""
+
+    def __init__(self, command: Sequence[str]) -> None:
+        self._command = command
+
+    def wrong(self, root: Path, owed: dict[str, Any]) -> list[str]:
+        """See `Check`."""
+        try:
+            done = subprocess.run(
+                self._command,
+                cwd=root,
+                input=owed["printed"],
+                capture_output=True,
+                text=True,
+                errors="replace",
+                timeout=PATIENCE_S,
+                env=_environment(root),
+            )
+        except subprocess.TimeoutExpired:
+            return [f"the check took longer than {PATIENCE_S:.0f} s"]
+        said = last_line(done.stderr) or last_line(done.stdout)
+        return [said or f"exit code {done.returncode}"] if done.returncode else []
+
+    def close(self) -> None:
+        """See `Check`."""
+
+
+def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> Recorded:
+    """Run a program in a copy of the current folder, and return what it did, with `check` as the judge of its files.
+
+    Raises `FileNotFoundError` if strace or one of the programs is missing, `BadTrace` if the program fails or does something
+    that cannot be recorded, and `CheckFails`.
+    """
+    program, check, folder = _found(program), _found(check), Path.cwd()
+    with tempfile.TemporaryDirectory(prefix="powercut-") as working:
+        root = Path(working).resolve() / (folder.name or "files")
+        _copy(folder, root)
+        before = Tree.read(root)
+        trace = root.parent / "trace"
+        record(trace, program, cwd=root, env=_environment(root))
+        recording = read_recording(trace, root, before=before)
+        if not any(isinstance(step.action, Write | Resize | Names) for step in recording.steps[recording.before :]):
+            unchanged = "the program changed no file in this folder, so a power cut cannot harm it"
+            raise BadTrace("; not tried: ".join([unchanged, *_outside(recording)]))
+        gaps = (*_outside(recording), *_unrecorded(recording, root), *_made_anew(folder, root))
+        recorded = Recorded(program[0], seed, recording, PrintedSoFar, partial(CommandCheck, check), gaps)
+        _check_without_cut(recorded, Path(working) / "whole" / root.name)
+        return recorded
+
+
+def not_copied(folder: Path) -> list[str]:
+    """Return the hidden folders and virtual environments that a copy of `folder` lacks, as relative paths."""
+    paths = (Path(place, name) for place, left_out, _ in _walk(folder) for name in left_out - {"__pycache__"})
+    return sorted(str(path.relative_to(folder)) for path in paths)
+
+
+def named(paths: Sequence[str]) -> str:
+    """Quote the first few paths, and count the others."""
+    others = f" and {len(paths) - MOST_NAMED} more" if len(paths) > MOST_NAMED else ""
+    return ", ".join(map(repr, paths[:MOST_NAMED])) + others
+
+
+def _made_anew(folder: Path, root: Path) -> tuple[str, ...]:
+    """Return the gap for folders that the program had to create, because its copy `root` lacked them."""
+    paths = [path for path in not_copied(folder) if os.path.lexists(root / path)]
+    return (f"the old files in {named(paths)}, which the program uses, but which were not copied",) if paths else ()
+
+
+def _outside(recording: Recording) -> tuple[str, ...]:
+    """The gap for real files that the program has written. Temporary files are gone by now, and pipes hold no data."""
+    paths = [path for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
+    gap = f"the loss of {named(paths)}, which the program changed outside of its copy (use relative paths)"
+    return (gap,) if paths else ()
+
+
+def _unrecorded(recording: Recording, root: Path) -> tuple[str, ...]:
+    """Compare the real files under `root` with what the recording says they should be. If some differ, return a sentence
+    for the report's list of what was not tested; otherwise return nothing."""
+    disk = Disk()
+    for step in recording.steps:
+        disk.take(step)
+    if sum(file.newest_size_bytes for file in disk.files.values()) > 4 * FILES_BYTES_MAX:
+        return ()  # sparse files can be too large to read
+    try:
+        real = Tree.read(root)
+    except PermissionError:
+        return ()
+    names = sorted({name for name, _ in disk.left({}).entries.items() ^ real.entries.items()})
+    wrong = [name for name in names if not name.endswith(SHARED_FILES)][:1]
+    return tuple(f"the changes of {name!r}, which ends up otherwise than the recording says" for name in wrong)
+
+
+def _check_without_cut(recorded: Recorded, root: Path) -> None:
+    disk, witness = Disk(), recorded.make_witness()
+    for step in recorded.recording.steps:
+        disk.take(step)
+        witness.take(step)
+    disk.left({}).write(root)
+    if wrong := recorded.make_check().wrong(root, witness.owed()):
+        raise CheckFails(f"the check fails on the files as the program left them, without a power cut: {wrong[0]}")
+
+
+def _found(command: Sequence[str]) -> list[str]:
+    """The command with the full path of its program, so that it can run in another folder."""
+    place = shutil.which(command[0])
+    if place is None:
+        raise FileNotFoundError(f"there is no program {command[0]!r}")
+    return [str(Path(place).absolute()), *command[1:]]
+
+
+def _environment(root: Path) -> dict[str, str]:
+    """Return the variables for a command in `root`. Python writes each line at once, and no files of its own."""
+    return {**os.environ, "PWD": str(root.absolute()), "PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"}
+
+
+def _copy(folder: Path, root: Path) -> None:
+    size = sum(path.stat().st_size for path in _files(folder))
+    if size > FILES_BYTES_MAX:
+        raise BadTrace(
+            f"{folder} has {size >> 20} MiB of files, and all are copied for each state: run this in a folder with at most "
+            f"{FILES_BYTES_MAX >> 20} MiB"
+        )
+    first: dict[tuple[int, int], str] = {}
+
+    def copy(source: str, target: str) -> None:
+        """Copy one file. If another name of the same file has been copied already, make a hard link to that copy instead."""
+        status = Path(source).stat()
+        if (other := first.setdefault((status.st_dev, status.st_ino), target)) == target:
+            shutil.copy2(source, target)
+        else:
+            os.link(other, target)
+
+    shutil.copytree(folder, root, symlinks=True, ignore=_left_out, copy_function=copy)
+
+
+def _walk(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
+    """Yield each folder that is copied, with the folders in it that are not, and the names of its files."""
+    for place, folders, names in os.walk(folder):
+        left_out = _left_out(place, folders)
+        folders[:] = [name for name in folders if name not in left_out]
+        yield place, left_out, names
+
+
+def _files(folder: Path) -> Iterator[Path]:
+    for place, _, names in _walk(folder):
+        yield from (path for name in names if (path := Path(place, name)).is_file())
+
+
+def _left_out(place: str, names: list[str]) -> set[str]:
+    """Folders that belong to tools, such as `.git` and virtual environments."""
+    folders = [name for name in names if Path(place, name).is_dir()]
+    return {
+        name
+        for name in folders
+        if name.startswith(".") or name == "__pycache__" or Path(place, name, "pyvenv.cfg").exists()
+    }

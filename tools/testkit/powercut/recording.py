@@ -1,0 +1,761 @@
+"""Records what a program does to its files: runs it under strace, and turns the trace into a `Recording`.
+
+All processes of the program are followed, with what each of their descriptors stands for. What the model of a disk
+does not have is refused with a `BadTrace`, not passed over: files that are written through memory or by `splice`,
+renames out of the folder, new symbolic links. Some calls are answered with ENOSYS, so that the program writes in the usual
+way instead: see `REFUSED`.
+
+A line of the trace is `PID name(arguments) = result`. If another thread came between, it has two halves: `PID name(arguments
+<unfinished ...>` and `PID <... name resumed>rest) = result`. All strings are in hex (`-xx`), so that no argument has a comma,
+a quote or a parenthesis of its own.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from shardkv.tools.testkit.powercut.disk import (
+    BEGIN,
+    END,
+    ROOT,
+    SOCKET,
+    Action,
+    Chmod,
+    Contents,
+    Mark,
+    Names,
+    New,
+    Recording,
+    Resize,
+    Step,
+    Sync,
+    Talk,
+    Tree,
+    Write,
+)
+
+FILES = (
+    *("open", "openat", "openat2", "creat", "close", "close_range", "dup", "dup2", "dup3", "fcntl", "ioctl"),
+    *("lseek", "read", "readv", "write", "writev", "pwrite64", "pwritev", "pwritev2"),
+    *("fsync", "fdatasync", "sync", "syncfs", "mmap", "splice", "bind"),
+    *("truncate", "ftruncate", "fallocate"),
+    *("mkdir", "mkdirat", "rename", "renameat", "renameat2", "unlink", "unlinkat", "rmdir"),
+    *("link", "linkat", "symlink", "symlinkat", "chdir", "fchdir"),
+)
+PROCESSES = ("clone", "clone3", "fork", "vfork", "execve", "execveat")
+SOCKETS = ("accept", "accept4", "connect", "sendto", "sendmsg", "recvfrom", "recvmsg", "socket")
+REFUSED = ("sendfile", "copy_file_range", "io_uring_setup", "io_setup")
+"""Calls that write to files in ways that a trace does not show. Programs must be able to do without them."""
+
+OPTIONS = (
+    *("-f", "-xx", "-s", str(1 << 26), "-e", "signal=none"),
+    *("-e", f"inject={','.join(REFUSED)}:error=ENOSYS"),
+)
+
+_LINE = re.compile(r"(\d+) +(?:<\.\.\. (\w+) resumed>(.*)|(\w+)\((.*))", re.DOTALL)
+_END = re.compile(r"^(.*)\)\s+= (-?\d+|0x[0-9a-f]+|\?)(?: [^\"]*)?$", re.DOTALL)
+_UNFINISHED = " <unfinished ...>"
+_QUOTED = re.compile(r'"([^"]*)"')
+
+
+class BadTrace(Exception):
+    """The trace cannot be understood, or the program did what is not modelled; one line says what."""
+
+
+@dataclass(slots=True)
+class Call:
+    """A system call. `result` is negative for a failed one. Where it begins and ends is where it stands in the trace."""
+
+    number: int
+    thread: int
+    name: str
+    arguments: str
+    result: int
+
+    def descriptor(self) -> int:
+        """The first argument."""
+        return int(self.arguments.partition(",")[0], 0)
+
+    def strings(self) -> list[bytes]:
+        """All strings among the arguments, in order."""
+        return [_unhex(text) for text in _QUOTED.findall(self.arguments)]
+
+    def numbers_after_strings(self) -> list[int]:
+        """The numbers behind the last string or list."""
+        rest = re.split(r'["\]]', self.arguments)[-1]
+        return [int(text, 0) for text in re.findall(r"(?<![\w])-?\d\w*", rest)]
+
+
+def _unhex(text: str) -> bytes:
+    try:
+        return bytes.fromhex(text.replace("\\x", ""))
+    except ValueError:
+        raise BadTrace(f"a string that is not all hex: {text[:40]!r}") from None
+
+
+def calls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool, Call]]:
+    """(whether it begins, the call), each successful call twice. Those that failed or never ended are left out; a call that
+    began and did not end when the recording ended is told as begun. With `failed`, failed calls are told too."""
+    waiting: dict[str, tuple[int, str, str]] = {}
+    told: list[tuple[bool, int]] = []
+    found: dict[int, Call] = {}
+    for number, line in enumerate(lines):
+        line = line.rstrip("\n")
+        match = _LINE.match(line)
+        if match is None:
+            if line and not re.match(r"\d+ +(\+\+\+|---)", line):
+                raise BadTrace(f"line {number + 1} of the trace: {line[:80]!r}")
+            continue
+        pid, resumed, rest, name, arguments = match.groups()
+        if resumed:
+            began, name, before = waiting.pop(pid, (number, resumed, ""))
+            arguments = before + rest
+        else:
+            began = number
+            told.append((True, began))
+            if arguments.endswith(_UNFINISHED):
+                waiting[pid] = (began, name, arguments.removesuffix(_UNFINISHED))
+                continue
+        end = _END.match(arguments)
+        if end is None:
+            raise BadTrace(f"line {number + 1} of the trace has no result: {line[:80]!r}")
+        result = -1 if end[2] == "?" else int(end[2], 8 if name == "umask" else 0)
+        found[began] = Call(began, int(pid), name, end[1], result)
+        told.append((False, began))
+    for pid, (began, name, arguments) in waiting.items():
+        if name in ("write", "writev", "pwrite64", "pwritev", "pwritev2"):  # cut off by the end: it may have written
+            size = sum(len(text) // 4 for text in _QUOTED.findall(arguments))
+            found[began] = Call(began, int(pid), name, arguments, size)
+    for begins, began in told:
+        if began in found and (failed or found[began].result >= 0):
+            yield begins, found[began]
+
+
+MARKS_FILE = "marks"
+"""The usual name of a file of marks, beside the recorded directory."""
+SHARED_FILES = ("lock.mdb", "-shm")
+"""Ends of the names of files that LMDB and SQLite write through memory. After a crash they make them anew."""
+
+_STANDARD_OUTPUT = 1
+_DESCRIPTOR = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
+_READS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
+
+
+def strace_command(
+    trace: Path, command: Sequence[str] | int, *, sockets: bool = False, also: Sequence[str] = ()
+) -> list[str]:
+    """What runs `command`, or attaches to that process, and writes its trace. Raises `FileNotFoundError` without strace."""
+    strace = shutil.which("strace")
+    if strace is None:
+        raise FileNotFoundError("strace is not installed: it records the system calls (Debian: apt-get install strace)")
+    names = (*FILES, *PROCESSES, *REFUSED, *also, *(SOCKETS if sockets else ()))
+    wanted = ",".join(
+        name if name[0] == "%" else f"?{name}" for name in names
+    )  # newer processors lack some, such as open
+    without_data = "readv" if sockets else "read,readv"  # what comes from a file is not needed
+    target = ["-p", str(command)] if isinstance(command, int) else ["-qq", "--seccomp-bpf", "--", *command]
+    return [strace, *OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), *target]
+
+
+def record(
+    trace: Path,
+    command: Sequence[str],
+    timeout_s: float | None = None,
+    cwd: Path | None = None,
+    env: Mapping[str, str] | None = None,
+) -> None:
+    """Run `command` to its end, with its system calls written to `trace`. Raises `BadTrace` with its last words if it fails,
+    and `FileNotFoundError` without strace."""
+    strace = strace_command(trace, command)
+    try:
+        ended = subprocess.run(
+            strace, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s, cwd=cwd, env=env
+        )
+    except subprocess.TimeoutExpired:
+        raise BadTrace(f"the recorded program did not end within {timeout_s:g} s") from None
+    if ended.returncode:
+        said = ended.stderr.strip().splitlines()
+        raise BadTrace(f"the recorded program failed: {said[-1] if said else f'exit code {ended.returncode}'}")
+
+
+def read_recording(trace: Path, root: Path, marks: Path | None = None, before: Tree | None = None) -> Recording:
+    """The steps of a trace. `root` is the directory, under the name that the program used. Without `marks`, a file, the marks
+    are what the program wrote to its standard output. With `before`, the program began in `root`, and this was in it. Raises
+    `BadTrace`."""
+    with trace.open(encoding="ascii") as lines:
+        return recorded(lines, root, marks, before)
+
+
+def recorded(lines: Iterable[str], root: Path, marks: Path | None = None, before: Tree | None = None) -> Recording:
+    """See `read_recording`."""
+    first = _Process(str(Path.cwd() if before is None else root))
+    if marks is None:
+        first.files[_STANDARD_OUTPUT] = _Open(marks=True)
+    watcher = _Watcher(str(root), None if marks is None else str(marks), first)
+    watcher.start(before or Tree({}))
+    there = len(watcher.steps)
+    for begins, call in calls(lines):
+        watcher.take(begins, call)
+    watcher.end()
+    return Recording(root.name, tuple(watcher.steps), there, tuple(sorted(watcher.outside | watcher.outside_folders)))
+
+
+@dataclass(slots=True)
+class _Open:
+    """An open file: a node under the directory, the marks, a socket, or anything else (none of them)."""
+
+    node: int | None = None
+    path: str = ""
+    marks: bool = False
+    socket: int | None = None
+    synced: bool = False
+    append: bool = False
+    offset: int = 0
+
+
+@dataclass(slots=True)
+class _Process:
+    """A process with all its threads: its working directory, what its descriptors stand for, and which of them end when it
+    runs another program."""
+
+    folder: str
+    files: dict[int, _Open] = field(default_factory=dict)
+    private: set[int] = field(default_factory=set)
+    umask: int = 0
+
+    def fork(self) -> _Process:
+        """Another process, which has the same files open."""
+        return _Process(self.folder, dict(self.files), set(self.private), self.umask)
+
+    def set(self, descriptor: int, opened: _Open | None, private: bool) -> None:
+        """From now on the descriptor stands for this. None: for something that is not followed."""
+        self.close(descriptor)
+        if opened is not None:
+            self.files[descriptor] = opened
+            if private:
+                self.private.add(descriptor)
+
+    def close(self, descriptor: int) -> None:
+        """The descriptor is free again."""
+        self.files.pop(descriptor, None)
+        self.private.discard(descriptor)
+
+
+def _write_flags(call: Call) -> set[str]:
+    """Return the names of the flags of a `pwritev2` call, as strace has printed them; other calls have none. An older
+    strace has no name for RWF_NOAPPEND, and prints 0x20."""
+    return set(re.findall(r"\w+", call.arguments.rpartition(", ")[2])) if call.name == "pwritev2" else set()
+
+
+def _appends(opened: _Open, call: Call) -> bool:
+    flags = _write_flags(call)
+    return "RWF_APPEND" in flags or (opened.append and not flags & {"RWF_NOAPPEND", "0x20"})
+
+
+def _subject(action: Action) -> int | None:
+    """Return the number of the file or directory that a recorded action creates, changes or syncs, or None for other
+    actions."""
+    return (
+        action.file
+        if isinstance(action, Write | Resize)
+        else action.node
+        if isinstance(action, New | Chmod | Sync)
+        else None
+    )
+
+
+def _device(path: str) -> int | None:
+    """Return the device number of the file system that holds `path`. If the path is gone, use its nearest existing parent.
+    Return None for a relative path."""
+    for place in (Path(path), *Path(path).parents) if path.startswith("/") else ():
+        with suppress(OSError):
+            return place.stat().st_dev
+    return None
+
+
+class _Watcher:
+    def __init__(self, root: str, marks: str | None, first: _Process) -> None:
+        self.steps: list[Step] = []
+        self.outside: set[str] = set()
+        self.outside_folders: set[str] = set()  # made, or have lost a name that the program has not made
+        self._created: set[str] = set()
+        self._root = root
+        self._marks = marks
+        self._nodes = ROOT
+        self._paths: dict[str, int] = {}
+        self._sizes: dict[int, int] = {}
+        self.targets: dict[int, str] = {}
+        """This holds the target of each symbolic link, by the number of the link's file."""
+        self._links: dict[str, str] = {}  # targets by path, of those that have no node: new ones, and those outside
+        self._unnamed: dict[int, bool] = {}  # the files of O_TMPFILE, and whether each is written through memory
+        self._first = first
+        self._processes: dict[int, _Process] = {}  # by thread
+        self._process = first  # whose call it is
+        self._opening: dict[int, tuple[_Open | None, bool]] = {}
+        self._ends: dict[int, list[Action]] = {}
+        self._sockets = 0
+
+    # --- steps -------------------------------------------------------------------------------------------------------
+
+    def start(self, before: Tree) -> None:
+        """These files are there, and synced, when the program begins."""
+        actions: list[Action] = []
+        for path in sorted(before.entries):
+            contents = before.entries[path]
+            if path in before.hard_links:
+                actions += self._name(f"{self._root}/{path}", self._node(f"{self._root}/{before.hard_links[path]}"))
+                continue
+            actions += self._make(
+                f"{self._root}/{path}", contents is None, contents if isinstance(contents, str) else ""
+            )
+            if isinstance(contents, Contents):
+                actions += [Write(self._nodes, 0, contents.data), *self._resized(self._nodes, contents.size_bytes)]
+        actions += [Sync(node) for node in range(self._nodes + 1)] if actions else []
+        for number, action in enumerate(actions, -len(actions)):
+            self.steps += [Step(number, BEGIN, action), Step(number, END, action)]
+
+    def take(self, begins: bool, call: Call) -> None:
+        """One moment of a call. Effects stand at its begin, but for what is only known at its end: what was read, and new
+        descriptors."""
+        self._process = self._processes.setdefault(call.thread, self._first)
+        if begins == (call.name not in _READS):
+            self._note_outside(call)
+            handler = getattr(self, f"_on_{call.name}", None)
+            actions: list[Action] = [] if handler is None else list(handler(call) or ())
+            self.steps += [Step(call.number, BEGIN, action) for action in actions]
+            self._ends[call.number] = actions
+        if not begins:
+            self.steps += [Step(call.number, END, action) for action in self._ends.pop(call.number, [])]
+            # Only now: the number may have been another file's, which was closed while this call ran.
+            if call.number in self._opening:
+                self._process.set(call.result, *self._opening.pop(call.number))
+
+    def _note_outside(self, call: Call) -> None:
+        """Remember the path if the call changes a file outside of the root."""
+        path, name, arguments = "", call.name, call.arguments
+        if name.startswith(("write", "pwrite", "ftruncate", "fallocate")):
+            path = self._process.files.get(call.descriptor(), _Open()).path
+        elif name == "mmap" and "MAP_SHARED" in arguments and "PROT_WRITE" in arguments:
+            path = self._process.files.get(int(arguments.split(", ")[4]), _Open()).path
+        elif name.startswith(("rename", "link")):
+            path = self._two_paths(call)[1]
+        elif name in ("creat", "truncate") or (name.startswith("open") and re.search("O_TRUNC|O_EXCL", arguments)):
+            path = "" if "O_TMPFILE" in arguments else self._path(call)
+        if path and not self._is_inside(f"{path}/") and not re.match("/(dev(?!/shm/)|proc|sys)/", path):
+            self.outside.add(path)
+        self._note_outside_folder(call)
+
+    def _note_outside_folder(self, call: Call) -> None:
+        name, folder = call.name, ""
+        if name.startswith("mkdir"):
+            self._created.add(folder := self._path(call))
+        elif name.startswith("open") and "O_CREAT" in call.arguments:
+            self._created.add(self._path(call))
+        elif name.startswith(("unlink", "rmdir", "rename")):
+            path = self._path(call)
+            folder = "" if path in self._created or path in self.outside else path.rpartition("/")[0]
+        if folder and not self._is_inside(f"{folder}/"):
+            self.outside_folders.add(folder)
+
+    def end(self) -> None:
+        """The program has ended. Some programs make a symbolic link only to see whether that works."""
+        for path in sorted(filter(self._is_inside, self._links)):
+            self._node(path)
+        for node in self._unnamed:  # no crash leaves a file that never got a name
+            self._sizes[node] = 0
+        self.steps = [step for step in self.steps if _subject(step.action) not in self._unnamed]
+
+    # --- processes ---------------------------------------------------------------------------------------------------
+
+    def _on_clone(self, call: Call) -> None:
+        shares = "CLONE_FILES" in call.arguments
+        self._processes[call.result] = self._process if shares else self._process.fork()
+
+    _on_clone3 = _on_fork = _on_vfork = _on_clone
+
+    def _on_execve(self, call: Call) -> None:
+        for descriptor in list(self._process.private):
+            self._process.close(descriptor)
+
+    _on_execveat = _on_execve
+
+    def _on_chdir(self, call: Call) -> None:
+        self._process.folder = self._path(call)
+
+    def _on_fchdir(self, call: Call) -> None:
+        opened = self._process.files.get(call.descriptor())
+        self._process.folder = opened.path if opened else ""
+
+    # --- names -------------------------------------------------------------------------------------------------------
+
+    def _path(self, call: Call, which: int = 0) -> str:
+        """Argument `which` that is a path, made absolute, with symbolic links followed as the call follows them."""
+        text, base, folder = os.fsdecode(call.strings()[which]), call.arguments.partition(", ")[0], self._process.folder
+        if base.isdigit() and not text:  # AT_EMPTY_PATH
+            return f"/proc/self/fd/{base}"
+        if text.startswith("/"):
+            folder = "/"
+        elif base.isdigit():
+            folder = self._process.files.get(int(base), _Open()).path
+        follows = (
+            call.name.startswith(("open", "creat", "truncate", "chdir", "chmod", "fchmod"))
+            and "_NOFOLLOW" not in call.arguments
+        )
+        follows |= "AT_SYMLINK_FOLLOW" in call.arguments
+        return self._resolve(f"{folder}/{text}", follows) if folder else ""
+
+    def _resolve(self, path: str, follows_last: bool) -> str:
+        done, parts = "/", [part for part in path.split("/") if part]
+        for _ in range(10_000):
+            if not parts:
+                return done
+            path = os.path.normpath(f"{done.rstrip('/')}/{parts.pop(0)}")
+            if (parts or follows_last) and (target := self._target(path, is_last=not parts)):
+                done, parts = "/" if target[0] == "/" else done, [*filter(None, target.split("/")), *parts]
+            else:
+                done = path
+        raise BadTrace("the program used a loop of symbolic links")
+
+    def _target(self, path: str, *, is_last: bool) -> str:
+        """Return where the symbolic link `path` points, or "" if it is not a link. Links outside of the recorded folder are
+        read as they are after the recording. `is_last` says that the link is the last part of the path being resolved."""
+        if self._is_inside(path):
+            target = self._links.get(path) or self.targets.get(self._paths.get(path, -1), "")
+            return "" if target == SOCKET else target
+        if path == "/proc/self/cwd":
+            return self._process.folder
+        if f"{path}/".startswith("/proc/"):
+            return "" if is_last else self._reopened(path).path
+        if path not in self._links:
+            self._links[path] = ""
+            with suppress(OSError):
+                self._links[path] = "" if f"{self._root}/".startswith(f"{path}/") else str(Path(path).readlink())
+        return self._links[path]
+
+    def _reopened(self, path: str) -> _Open:
+        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_Open` if it is not known."""
+        if not (match := _DESCRIPTOR.fullmatch(path)):
+            return _Open()
+        process = self._processes.get(int(match[1])) if match[1].isdigit() else self._process
+        return process.files.get(int(match[2]), _Open()) if process else _Open()
+
+    def _is_inside(self, path: str) -> bool:
+        return path.startswith(self._root + "/")
+
+    def _node(self, path: str) -> int:
+        """The file or directory at a path under the root."""
+        if path in self._links:
+            raise BadTrace(f"{path} is a symbolic link that the program has made: that is not modelled")
+        if path not in self._paths:
+            raise BadTrace(f"{path} was there before the recording began, or is not an ordinary file")
+        return self._paths[path]
+
+    def _parent(self, path: str) -> tuple[int, str] | None:
+        """(directory, name) of a path under the root; None outside."""
+        if not self._is_inside(path):
+            return None
+        parent, _, name = path.rpartition("/")
+        return (ROOT if parent == self._root else self._node(parent)), name
+
+    def _make(self, path: str, is_directory: bool, target: str = "") -> list[Action]:
+        if not self._is_inside(path):
+            return []
+        new = self._new(is_directory, target)
+        return [new, *self._name(path, new.node)]
+
+    def _new(self, is_directory: bool, target: str = "") -> New:
+        self._nodes += 1
+        self._sizes[self._nodes] = 0
+        if target:
+            self.targets[self._nodes] = target
+        return New(self._nodes, is_directory, target)
+
+    def _name(self, path: str, node: int) -> list[Action]:
+        where = self._parent(path)
+        assert where is not None
+        self._paths[path] = node
+        return [Names(where[0], ((where[1], node),))]
+
+    def _on_mkdir(self, call: Call) -> list[Action]:
+        return self._make(self._path(call), True)
+
+    _on_mkdirat = _on_mkdir
+
+    def _on_unlink(self, call: Call) -> list[Action]:
+        path = self._path(call)
+        where = self._parent(path)
+        if where is None:
+            return []
+        if path in self._links:
+            del self._links[path]
+            return []
+        self._node(path)
+        del self._paths[path]
+        return [Names(where[0], ((where[1], None),))]
+
+    _on_unlinkat = _on_rmdir = _on_unlink
+
+    def _on_rename(self, call: Call) -> list[Action]:
+        old, new = self._two_paths(call)
+        source, target = self._parent(old), self._parent(new)
+        if source is None and target is None:
+            return []
+        if "RENAME_EXCHANGE" in call.arguments:
+            raise BadTrace(f"{old} and {new} were swapped: RENAME_EXCHANGE is not modelled")
+        if source is None or target is None:
+            raise BadTrace(f"{old} was renamed to {new}: only renames inside the recorded folder are modelled")
+        if (node := self._node(old)) == self._paths.get(new):  # also two hard links of one file both stay
+            return []
+        self._links.pop(new, None)
+        del self._paths[old]
+        for path in [path for path in self._paths if path.startswith((new + "/",)) or path == new]:
+            del self._paths[path]
+        self._paths[new] = node
+        for path in [path for path in self._paths if path.startswith(old + "/")]:
+            self._paths[new + path.removeprefix(old)] = self._paths.pop(path)
+        for opened in {id(each): each for process in self._all() for each in process.files.values()}.values():
+            if opened.path == old or opened.path.startswith(old + "/"):
+                opened.path = new + opened.path.removeprefix(old)
+        for process in self._all():
+            if f"{process.folder}/".startswith(old + "/"):
+                process.folder = new + process.folder.removeprefix(old)
+        if source[0] == target[0]:
+            return [Names(source[0], ((source[1], None), (target[1], node)))]
+        return [Names(target[0], ((target[1], node),), source[0]), Names(source[0], ((source[1], None),), target[0])]
+
+    _on_renameat = _on_renameat2 = _on_rename
+
+    def _all(self) -> list[_Process]:
+        return list({id(process): process for process in self._processes.values()}.values())
+
+    def _two_paths(self, call: Call) -> tuple[str, str]:
+        """The two paths of a rename or link. Each may have a directory of its own."""
+        if "at" not in call.name:
+            return self._path(call, 0), self._path(call, 1)
+        _, second = call.arguments.split('", ', 1)
+        return self._path(call), self._path(replace(call, arguments=second.replace("AT_SYMLINK_FOLLOW", "")))
+
+    def _on_link(self, call: Call) -> list[Action]:
+        old, new = self._two_paths(call)
+        node = self._node(old) if self._is_inside(old) else self._reopened(old).node
+        if node is None and not self._is_inside(new):
+            return []
+        if node is None or not self._is_inside(new):
+            raise BadTrace(f"{old} was linked to {new}: only links inside the recorded folder are modelled")
+        if self._unnamed.pop(node, False):
+            raise BadTrace(f"{new} is written through memory: that cannot be recorded")
+        return self._name(new, node)
+
+    _on_linkat = _on_link
+
+    def _on_symlink(self, call: Call) -> list[Action]:
+        where = call.arguments.partition(", ")[2]
+        if self._is_inside(path := self._path(replace(call, arguments=where))):
+            self._links[path] = os.fsdecode(call.strings()[0])
+        return []
+
+    _on_symlinkat = _on_symlink
+
+    # --- descriptors -------------------------------------------------------------------------------------------------
+
+    def _on_open(self, call: Call) -> list[Action]:
+        path = self._path(call)
+        flags = call.arguments.rpartition('"')[2] if call.name != "creat" else "O_CREAT|O_WRONLY|O_TRUNC"
+        opened = _Open(path=path, append="O_APPEND" in flags, synced="O_DSYNC" in flags or "O_SYNC" in flags)
+        again = self._reopened(path)
+        opened.marks = path == self._marks or again.marks
+        actions: list[Action] = []
+        if "O_TMPFILE" in flags:
+            opened.path = f"{path}/(a file without a name)"
+            if self._is_inside(opened.path):
+                actions.append(new := self._new(False))
+                opened.node, self._unnamed[new.node] = new.node, False
+        elif again.node is not None:
+            opened.node, opened.path = again.node, again.path
+        elif path == self._root:
+            opened.node = ROOT
+        elif self._is_inside(path):
+            if path not in self._paths and "O_CREAT" in flags:
+                actions = self._make(path, False)
+            opened.node = self._node(path)
+        if opened.node is not None and "O_TRUNC" in flags:
+            actions += self._resized(opened.node, 0)
+        self._opening[call.number] = opened, "O_CLOEXEC" in flags
+        return actions
+
+    _on_openat = _on_openat2 = _on_creat = _on_open
+
+    def _on_close(self, call: Call) -> None:
+        self._process.close(call.descriptor())
+
+    def _on_close_range(self, call: Call) -> None:
+        first, last, flags = call.arguments.split(", ")
+        for descriptor in [each for each in self._process.files if int(first, 0) <= each <= int(last, 0)]:
+            if "CLOEXEC" in flags:
+                self._process.private.add(descriptor)
+            else:
+                self._process.close(descriptor)
+
+    def _on_dup(self, call: Call) -> None:
+        opened = self._process.files.get(call.descriptor())
+        self._opening[call.number] = opened, "CLOEXEC" in call.arguments
+
+    _on_dup2 = _on_dup3 = _on_dup
+
+    def _on_fcntl(self, call: Call) -> None:
+        if "F_DUPFD" in call.arguments:
+            self._on_dup(call)
+        elif "F_SETFL" in call.arguments and (opened := self._process.files.get(call.descriptor())):
+            opened.append = "O_APPEND" in call.arguments  # Linux ignores O_SYNC and O_DSYNC here
+        elif "F_SETFD" in call.arguments:
+            self._set_private(call.descriptor(), "FD_CLOEXEC" in call.arguments)
+
+    def _on_ioctl(self, call: Call) -> None:
+        if "FIOCLEX" in call.arguments or "FIONCLEX" in call.arguments:
+            self._set_private(call.descriptor(), "FIOCLEX" in call.arguments)
+        elif "FICLONE" in call.arguments:
+            raise BadTrace("a file was cloned: that is not modelled")
+
+    def _set_private(self, descriptor: int, private: bool) -> None:
+        if private and descriptor in self._process.files:
+            self._process.private.add(descriptor)
+        else:
+            self._process.private.discard(descriptor)
+
+    def _on_lseek(self, call: Call) -> None:
+        if (opened := self._process.files.get(call.descriptor())) is not None:
+            opened.offset = call.result
+
+    def _on_read(self, call: Call) -> list[Action]:
+        if (opened := self._process.files.get(call.descriptor())) is not None:
+            opened.offset += call.result
+        return self._on_recvfrom(call) if call.name == "read" else []  # it may be a socket
+
+    _on_readv = _on_read
+
+    # --- bytes -------------------------------------------------------------------------------------------------------
+
+    def _on_write(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor())
+        if opened is None or (opened.node is None and not opened.marks and opened.socket is None):
+            return []
+        data = b"".join(call.strings())[: call.result]
+        if opened.marks:
+            return [Mark(line) for line in data.decode(errors="replace").splitlines(keepends=True)]
+        if opened.socket is not None:
+            return [Talk(opened.socket, True, data)]
+        at = self._sizes[opened.node or 0] if _appends(opened, call) else opened.offset
+        opened.offset = at + len(data)
+        return self._written(opened, at, data, call)
+
+    _on_writev = _on_write
+
+    def _on_pwrite64(self, call: Call) -> list[Action]:
+        if (offset := call.numbers_after_strings()[1]) == -1:  # pwritev2 then writes at the file's position
+            return self._on_write(call)
+        opened = self._process.files.get(call.descriptor())
+        if opened is None or opened.node is None:
+            return []
+        at = self._sizes[opened.node] if _appends(opened, call) else offset  # Linux appends, whatever the offset
+        return self._written(opened, at, b"".join(call.strings())[: call.result], call)
+
+    _on_pwritev = _on_pwritev2 = _on_pwrite64
+
+    def _written(self, opened: _Open, at: int, data: bytes, call: Call | None = None) -> list[Action]:
+        assert opened.node is not None
+        if data:
+            self._sizes[opened.node] = max(self._sizes[opened.node], at + len(data))
+        is_synced = opened.synced or bool(call and {"RWF_DSYNC", "RWF_SYNC"} & _write_flags(call))
+        return [Write(opened.node, at, data, is_synced)]
+
+    def _on_ftruncate(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor())
+        size = int(call.arguments.rpartition(", ")[2])
+        return [] if opened is None or opened.node is None else self._resized(opened.node, size)
+
+    def _on_truncate(self, call: Call) -> list[Action]:
+        path = self._path(call)
+        return self._resized(self._node(path), int(call.arguments.rpartition(", ")[2])) if self._is_inside(path) else []
+
+    def _on_fallocate(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor())
+        if opened is None or opened.node is None:
+            return []
+        _, mode, offset, length = call.arguments.split(", ")
+        if mode == "FALLOC_FL_KEEP_SIZE":
+            return []
+        if mode != "0":
+            raise BadTrace(f"fallocate with mode {mode} is not modelled")
+        end = int(offset) + int(length)
+        return self._resized(opened.node, end) if end > self._sizes[opened.node] else []
+
+    def _resized(self, node: int, size: int) -> list[Action]:
+        self._sizes[node] = size
+        return [Resize(node, size)]
+
+    def _on_fsync(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor())
+        return [] if opened is None or opened.node is None else [Sync(opened.node)]
+
+    _on_fdatasync = _on_fsync
+
+    def _on_mmap(self, call: Call) -> None:
+        _, _, protection, flags, descriptor, _ = call.arguments.split(", ")
+        opened = self._process.files.get(int(descriptor))
+        if opened is None or opened.node is None or "MAP_SHARED" not in flags or "PROT_WRITE" not in protection:
+            return
+        if opened.node in self._unnamed:
+            self._unnamed[opened.node] = True
+        elif not opened.path.endswith(SHARED_FILES):
+            raise BadTrace(f"{opened.path} is written through memory: that cannot be recorded")
+
+    def _on_sync(self, call: Call) -> list[Action]:
+        return [Sync(node) for node in range(self._nodes + 1)]
+
+    def _on_syncfs(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor(), _Open())
+        is_ours = opened.node is not None or _device(opened.path) == _device(self._root)
+        return self._on_sync(call) if is_ours else []
+
+    def _on_splice(self, call: Call) -> None:
+        source, offset, target, *_ = call.arguments.split(", ")
+        opened = self._process.files.get(int(target), _Open())
+        if opened.marks or opened.node is not None:
+            name = opened.path or "the standard output"
+            raise BadTrace(f"{name} is not as the recording says: a trace lacks the bytes that splice has written")
+        if offset == "NULL" and (read := self._process.files.get(int(source))):
+            read.offset += call.result
+
+    # --- sockets -----------------------------------------------------------------------------------------------------
+
+    def _on_socket(self, call: Call) -> list[Action]:
+        self._sockets += 1
+        self._opening[call.number] = _Open(socket=self._sockets), "SOCK_CLOEXEC" in call.arguments
+        return [Talk(self._sockets, True, b"")]
+
+    _on_accept = _on_accept4 = _on_socket
+
+    def _on_bind(self, call: Call) -> list[Action]:
+        _, has_path, rest = call.arguments.partition('sun_path="')
+        if not has_path:
+            return []
+        self._created.add(path := self._path(replace(call, arguments=f'"{rest}')))
+        return self._make(path, False, SOCKET)
+
+    _on_sendto = _on_sendmsg = _on_write
+
+    def _on_recvfrom(self, call: Call) -> list[Action]:
+        opened = self._process.files.get(call.descriptor())
+        looked = "MSG_PEEK" in call.arguments  # what was looked at is read later
+        if opened is None or opened.socket is None or not call.result or looked:
+            return []
+        return [Talk(opened.socket, False, b"".join(call.strings())[: call.result])]
+
+    _on_recvmsg = _on_recvfrom

@@ -1,0 +1,226 @@
+"""What the fixture `shardkv_both` gives a test: the way to start its cluster, real or simulated."""
+
+from __future__ import annotations
+
+import time
+import traceback
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from shardkv.client.api import Client
+from shardkv.config import NSHARDS
+from shardkv.ctrler.api import ControllerClient
+from shardkv.shell import command
+from shardkv.store.errors import StoreError
+from shardkv.tools.cluster.errors import WrongCall
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.testkit.harness.cluster import Cluster
+from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED, down_lines
+from shardkv.tools.testkit.harness.disk_verdict import disk_faults
+from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.harness.peer_ends import PeerEnd, process_ends
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+from shardkv.tools.testkit.harness.progress import Progress, stored_progress
+from shardkv.tools.testkit.harness.story import story_lines
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import Copies
+from shardkv.tools.testkit.sim_cluster.joined import sim_world_of
+from shardkv.tools.testkit.world import World
+
+
+class _WatchedClients(Cluster):
+    """A cluster of `shardkv_both` gives out clients on which a forgotten `await` fails the test."""
+
+    def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[Client]:
+        """Connect a client as `Cluster.client` does. `SimCluster.client` is skipped on purpose: it takes other arguments,
+        and sets no deadline."""
+        return self._watched(Cluster.client(self, peer=peer, **options))
+
+    @asynccontextmanager
+    async def _watched(self, connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
+        __tracebackhide__ = True
+        async with connection as kv:
+            yield self._faults.awaits.watch(kv)
+
+    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
+        """Return a client of the controllers, as `Cluster.controller_client` describes."""
+        return self._faults.awaits.watch(super().controller_client(peer=peer))  # type: ignore[safe-super]
+
+
+class _RealHalf(_WatchedClients, ProcessCluster):
+    """This is the cluster that `shardkv_both` starts for the run of a test on real processes."""
+
+
+class _SimulatedHalf(_WatchedClients, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
+    """This is the cluster that `shardkv_both` starts for the run of a test on simulated peers."""
+
+
+class ClusterFactory:
+    """The type of the fixture `shardkv_both`."""
+
+    def __init__(self) -> None:
+        self._folder = Path()
+        self._world: World | None = None
+        """None in the real half."""
+        self._runs = False
+        """Whether the plugin runs the test now."""
+        self._faults = FaultLog(strict=True)
+        self._cluster: Cluster | None = None
+        self._down: dict[str, str] = {}
+        self._peers: dict[str, Progress | str] = {}
+        """At the end of the block. Of a peer that did not answer, only its state."""
+        self._ready_ms = 0
+        """This is the wall time at which the cluster was ready and was given to the test, or 0 before that."""
+        self._simulated_ends: list[PeerEnd] = []
+
+    def __call__(
+        self,
+        *,
+        ctrl_peers: int = 3,
+        groups: int = 2,
+        replicas: int = 3,
+        shards: int = NSHARDS,
+        join: bool = True,
+        lease_reads: bool = False,
+    ) -> AbstractAsyncContextManager[Cluster]:
+        """`async with shardkv_both() as cluster` starts `ctrl_peers` controllers and `groups` groups of `replicas` peers,
+        and waits until they have settled. With `join=False`, group 1 has all shards, and the other groups wait to be
+        joined. The end of the block kills all peers. A test has one cluster. Raises `ClusterError`."""
+        layout = Layout(ctrl_peers, groups, replicas, shards=shards, join=join, lease_reads=lease_reads)
+        return self._faults.must_enter("shardkv_both", partial(self._running, layout))
+
+    @asynccontextmanager
+    async def _running(self, layout: Layout) -> AsyncIterator[Cluster]:
+        __tracebackhide__ = True
+        if not self._runs:
+            raise WrongCall("shardkv_both works only in a test that pytest-trio runs, not anyio or pytest-asyncio")
+        if self._cluster is not None:
+            raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
+        async with self._real(layout) if self._world is None else self._simulated(self._world, layout) as cluster:
+            self._faults.awaits.watch(cluster)
+            self._ready_ms = int(time.time() * 1000)
+            try:
+                yield cluster
+            finally:
+                cluster._has_ended, self._down = True, dict(cluster._down())
+                with trio.CancelScope(shield=True):
+                    progress = await cluster._progress(cluster._running())
+                self._peers = {name: progress.get(name) or cluster._state(name) for name in cluster.addresses()}
+                self._judge_ends(cluster)
+
+    def _judge_ends(self, cluster: Cluster) -> None:
+        """Record each peer's unrequested exit for the test's report. An exit that a bug has caused fails the test. Any
+        other is at most a remark, because a test can also send signals or delete files on purpose."""
+        for end in sorted(self._ends(cluster)):
+            self._faults.events.append((end.time_ms, end.peer, f"is down: {end.why}"))
+            if end.traceback:
+                self._faults.missed.append(_died_of_a_bug(end))
+            elif not (end.is_planned or {f"disk_error {end.peer}", f"damage {end.peer}"} & {*self._faults.lines}):
+                self._faults.remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
+
+    def _ends(self, cluster: Cluster) -> Iterator[PeerEnd]:
+        if isinstance(cluster, ProcessCluster):
+            for process in cluster._local.processes.values():
+                yield from process_ends(process, cluster._ended_by_test)
+        else:
+            yield from self._simulated_ends
+
+    def _note_simulated_end(
+        self, cluster: SimCluster, seen: set[BaseException], kind: str, _: float, name: str, *rest: object
+    ) -> None:
+        """Listen to the trace of the simulated peers, and record each crash that the test has not ordered directly.
+
+        Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer. `seen`
+        are the errors that were recorded before.
+        """
+        if kind != "crash" or (why := cluster._down().get(name)) in (None, KILLED, STOPPED, POWER_CUT):
+            return
+        died = [error for group in cluster._raft_groups() for peer, error in group._died if error not in seen]
+        seen.update(died)
+        bugs = (error for error in died if not isinstance(error, StoreError | OSError))
+        text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
+        self._simulated_ends.append(PeerEnd(int(time.time() * 1000), name, str(why), text, is_planned=not died))
+
+    @asynccontextmanager
+    async def _real(self, layout: Layout) -> AsyncIterator[Cluster]:
+        __tracebackhide__ = True
+        cluster = self._cluster = _RealHalf(self._folder, cuts=True)
+        cluster.layout, cluster._faults = layout, self._faults
+        async with cluster:
+            await cluster.settle()
+            yield cluster
+
+    @asynccontextmanager
+    async def _simulated(self, world: World, layout: Layout) -> AsyncIterator[Cluster]:
+        __tracebackhide__ = True
+        inner = sim_world_of(world)
+        inner._faults = self._faults
+        cluster = self._cluster = _SimulatedHalf(
+            inner,
+            controllers=layout.ctrl_peers,
+            replicas=layout.replicas,
+            shards=layout.shards,
+            service=True,
+            lease_reads=layout.lease_reads,
+        )
+        cluster._copies = Copies(inner, self._folder)
+        inner._trace.log = partial(self._note_simulated_end, cluster, set())
+        try:
+            await cluster._begin(layout.groups, join=layout.join)
+            yield cluster
+        finally:
+            inner._trace.log = None
+            for group in cluster._raft_groups():
+                for alive in group.peers.values():
+                    alive.host._powered = True
+                group.crash()
+
+    @cached_property
+    def _faults_on_disks(self) -> list[str]:
+        """Judge the disks, once. Ask only after the test's event loop has ended."""
+        return disk_faults(self._final_disks, self._faults.lines) if self._ready_ms else []
+
+    def _final_disks(self) -> AbstractContextManager[Path]:
+        if isinstance(self._cluster, SimCluster):  # a sweep would otherwise leave a copy for each of its runs
+            return self._cluster._copies.temporary(self._cluster._raft_groups())
+        return nullcontext(self._folder)
+
+    def _close(self) -> list[str]:
+        """End what is left of real processes. Returns the requests that have met a bug in them."""
+        if not isinstance(self._cluster, ProcessCluster):
+            return []
+        self._cluster.end()
+        return self._cluster._local._failed_requests()
+
+    def _report(self) -> list[str]:
+        """For the report of a failed test."""
+        lines = [*self._faults.at_end(), *down_lines(self._down)]
+        if self._cluster is None:
+            return lines
+        if not self._ready_ms:  # the start has failed, so nobody has judged the ends
+            lines += [_died_of_a_bug(end) for end in self._ends(self._cluster) if end.traceback]
+        folder = self._cluster._all_disks()
+        calls = zip(self._faults.lines.times_ms, self._faults.lines, strict=True)
+        own = [*((time_ms, "the test", line) for time_ms, line in calls), *self._faults.events]
+        lines += story_lines(folder, own, self._ready_ms)
+        lines += [*self._peer_lines(self._cluster, folder), *self._faults_on_disks]
+        logs = self._cluster._log_lines() if isinstance(self._cluster, ProcessCluster) else []
+        return [*lines, f"their disks: {command('shardkv inspect', folder)}", *logs]
+
+    def _peer_lines(self, cluster: Cluster, folder: Path) -> Iterator[str]:
+        if not self._ready_ms:
+            yield "the cluster did not start"
+            return
+        yield "the peers at the end:"
+        # A timeout can break the event loop off before the block's end has asked the peers.
+        for name, state in (self._peers or dict.fromkeys(cluster.addresses(), "not asked")).items():
+            yield f"  {name}: {stored_progress(state, folder / name) if isinstance(state, str) else state}"
+
+
+def _died_of_a_bug(end: PeerEnd) -> str:
+    return f"{end.peer} died of a bug:\n{end.traceback}"

@@ -1,0 +1,122 @@
+"""What users' tests do at the end: let a group or a cluster recover, and check that its peers agree."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import pairwise
+
+import trio
+
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.invariants import GroupWitness, check
+from shardkv.raftlog.machine import AppliedAt, StateMachine, decode_operations
+from shardkv.raftlog.sessions import apply_operation
+from shardkv.raftlog.types import EntryKind, LogId
+from shardkv.store.engine import ReadTxn
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+
+State = tuple[str, dict[str, list[tuple[bytes, bytes]]]]
+"""A state hash, and the rows of each table."""
+
+
+async def settle(target: SimGroup | SimCluster, within_s: float = 30.0) -> None:
+    """End all faults: connect all hosts, and start or resume all peers. Return as soon as all peers have applied the whole
+    log. Raises `AssertionError` if that takes longer than `within_s` virtual seconds, for example because clients go on
+    writing."""
+    groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
+    if isinstance(target, SimCluster):
+        target.heal()
+    for group in groups:
+        group._world.net.heal()
+        group.resume()
+    with trio.move_on_after(within_s):
+        while not all(map(_at_rest, groups)):
+            for group in groups:
+                group.start()  # also a peer that has ended meanwhile because of its disk
+            await trio.sleep(0.02)
+        return
+    late = [group for group in groups if not _at_rest(group)]
+    peers = {
+        group.names[i]: f"{peer.node.core.state.role_name.name.lower()}, applied {peer.node.rsm.applied}"
+        for group in late
+        for i, peer in sorted(group.peers.items())
+    }
+    raise AssertionError(f"after {within_s:g} virtual s not all peers have applied the whole log: {peers}")
+
+
+def _at_rest(group: SimGroup) -> bool:
+    leaders = group.leaders()
+    if len(leaders) != 1 or len(group.peers) < len(group.names):
+        return False
+    last = group.peers[leaders[0]].node.core.state.log.last
+    return all(peer.node.rsm.applied == last for peer in group.peers.values())
+
+
+def check_peers(target: SimGroup | SimCluster, *, rows: bool = True) -> None:
+    """Check that the peers of a group, or of each group of a cluster, agree. Raises `AssertionError` if they do not.
+
+    The logs must agree and keep Raft's rules. Peers that have applied the same commands must have the same state. A new state
+    machine that applies the whole log must come to the same state, too: this finds a machine that depends on anything but its
+    tables and the commands.
+
+    States are compared by their hashes, and those of your own state machine also row by row. Use `rows=False` if it does work
+    in `background`.
+    """
+    for group in [target] if isinstance(target, SimGroup) else target._raft_groups():
+        ours = any(isinstance(peer.machine, VersionedMachine) for peer in group.peers.values())
+        _check_group(group, rows and not ours)
+
+
+def _check_group(group: SimGroup, rows: bool) -> None:
+    for peer, error in group._died:
+        assert not isinstance(error, AssertionError), f"{group.names[peer]} broke a rule and ended: {error}"
+    watch, cores = group._world._watch, [peer.node.core for peer in group.peers.values()]
+    witness = GroupWitness() if watch is None else watch.groups.setdefault(group._gid, GroupWitness())
+    for core in cores:
+        check(core)
+        witness.observe(core)
+    witness.check_logs(cores)
+    states = sorted(
+        (peer.node.rsm.applied, group.names[i], _state(peer.machine, peer.node.view, rows))
+        for i, peer in group.peers.items()
+    )
+    for (at, one, state), (also_at, two, other) in pairwise(states):
+        if at == also_at:
+            _compare(f"{one} and {two}, which have both applied entry {at.index},", state, other)
+    for at, name, state in states[-1:]:
+        replayed = _replayed(group, witness, at, rows)
+        if replayed is not None:
+            _compare(f"{name} and a new machine that applied the same log up to entry {at.index}", state, replayed)
+
+
+def _state(machine: StateMachine, view: ReadTxn, rows: bool) -> State:
+    return machine.state_hash(view).hex(), {table: list(view.scan(table)) for table in machine.tables if rows}
+
+
+def _compare(who: str, one: State, two: State) -> None:
+    for table, found in one[1].items():
+        other = two[1][table]
+        differing = sorted(set(found) ^ set(other))[:4]
+        assert found == other, f"{who} differ in table {table!r}: {differing}"
+    assert one[0] == two[0], f"{who} have different state hashes: {one[0]} and {two[0]}"
+
+
+def _replayed(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> State | None:
+    """The state of a new machine after the committed log. None if the witness has not seen the whole log."""
+    entries = [witness.committed.get(index) for index in range(1, upto.index + 1)]
+    machine, time_ms = group._machine(), 0
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        for entry in entries:
+            if entry is None:
+                return None
+            if entry.kind is not EntryKind.COMMAND:
+                continue
+            with suppress(CodecError):  # peers answer such an entry as undecodable
+                time_ms = max(time_ms, entry.time_ms)
+                for operation in decode_operations(entry.data):
+                    at = AppliedAt(entry.id, time_ms, entry.level)
+                    apply_operation(machine, txn, operation, at, sessions_max=group._sessions_max)
+        return _state(machine, txn, rows)

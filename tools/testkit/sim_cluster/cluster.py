@@ -1,0 +1,469 @@
+"""Simulated clusters: controllers, shard groups, and clients on hosts of their own.
+
+There are two kinds. With `service=True` the peers of group 0 are the controllers, as in production. Otherwise group 0
+only stores the configuration, and controllers run on hosts of clients, as in the labs. Then the store can also be a
+`kvsrv`, a single server without Raft.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from operator import attrgetter
+from random import Random
+from typing import Any
+from weakref import WeakSet
+
+import trio
+
+from shardkv.client.api import Client, make_client, make_group_client
+from shardkv.client.group_caller import GroupCaller
+from shardkv.client.router import Router, Routing
+from shardkv.client.runtime import Runtime
+from shardkv.codes import Code
+from shardkv.config import NSHARDS, ShardConfig
+from shardkv.ctrler.api import ControllerClient
+from shardkv.ctrler.config_store import RemoteStore
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.service import ControllerService
+from shardkv.ctrler.tokens import change_tokens
+from shardkv.errors import Refused
+from shardkv.limits import MAX_PAGE_BYTES
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.admin import STATUS_S
+from shardkv.peer.calls import Gate, refuse_unknown
+from shardkv.peer.kvsrv import KvServer
+from shardkv.peer.members import ATTEMPT_S
+from shardkv.peer.server import GroupServer
+from shardkv.peer.tokens import Grant
+from shardkv.protocol import CONTROL_METHODS, Method
+from shardkv.raftlog.codec import unpack_log_id
+from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.limits import NodeLimits
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.sessions import SESSIONS_MAX
+from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
+from shardkv.replies import code_in, reason_in
+from shardkv.tools.cluster.procedures.members import KNOWN_S
+from shardkv.tools.legacy.names import with_old_members
+from shardkv.tools.testkit.harness.callers import client_of_one
+from shardkv.tools.testkit.harness.crash_points import REMOVED, crashed_at
+from shardkv.tools.testkit.sim_cluster.crashable import CrashableGroups
+from shardkv.tools.testkit.sim_cluster.directories import Copies
+from shardkv.tools.testkit.sim_cluster.disk import SimWriter
+from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup, SimPeer, _Living, methods_of, server_name
+from shardkv.tools.testkit.sim_cluster.joined import JoinedWorld, sim_world_of
+from shardkv.tools.testkit.sim_cluster.network import SimHost
+from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, TcpDriver, TcpNetwork
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.tools.testkit.world import World
+from shardkv.tools.testkit.world.base.current import playing
+
+
+@dataclass(slots=True)
+class SimController:
+    """A controller on the host of a client. It can crash or be cut off."""
+
+    host: SimHost
+    controller: Controller
+
+
+class SimKvServer:
+    """Group 0 as a single server. It has the same methods as a `SimGroup`."""
+
+    def __init__(self, world: SimWorld) -> None:
+        self.world = world
+        self._gid = 0
+        self.names = {0: server_name(0, 0)}
+        self.server: KvServer | None = None
+        self._host: SimHost | None = None
+        self._writer: SimWriter | None = None
+
+    @property
+    def _addresses(self) -> tuple[str, ...]:
+        """Its address."""
+        return tuple(map(self.world.net._address, self.names.values()))
+
+    def start(self, *peers: int) -> None:
+        """Start the server from its disk."""
+        if self._host is not None:
+            return
+        machine = KvMachine()
+        name = self.names[0]
+        host = self._host = self.world._host(name)
+        disk, _ = self.world._disk(name, "state", ("meta", *machine.tables))
+        self._writer = self.world._writer(host, "state", disk, lambda error: self.crash())
+        self.server = KvServer(machine, self._writer, partial(self.world._wall_ms, name), clock=self.world._clock(name))
+        host.serve(
+            self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, methods_of(self._gid))
+        )
+
+    def crash(self, *peers: int) -> None:
+        """Crash the server."""
+        if self._host is not None and self._writer is not None:
+            self._host.alive = False
+            self._writer.fence()
+            self._host = None
+
+    async def wait_leader(self, within_s: float = 10.0) -> int:
+        """Returns 0 at once: there is only one server."""
+        return 0
+
+
+@with_old_members
+class SimCluster(CrashableGroups):
+    """A simulated `Cluster`. `start_group` starts a group, which has no shards until a controller gives it some."""
+
+    def __init__(
+        self,
+        world: SimWorld,
+        *,
+        controllers: int = 3,
+        store: str = "kvraft",
+        replicas: int = 3,
+        shards: int = NSHARDS,
+        service: bool = False,
+        config: RaftConfig | None = None,
+        limits: NodeLimits | None = None,
+        lease_reads: bool = False,
+        sessions_max: int = SESSIONS_MAX,
+        store_sessions: bool = True,
+        page_bytes: int = MAX_PAGE_BYTES,
+        forming: bool = False,
+        machine_of: Callable[[int, int], GroupMachine] = lambda shards, gid: GroupMachine(shards),
+        level: int = LEVEL,
+    ) -> None:
+        super().__init__()
+        self._world, self._faults, self._copies = world, world._faults, Copies(world)
+        self._left = {}
+        self._lease_reads = lease_reads
+        self._sessions_max = sessions_max
+        self._store_sessions = store_sessions
+        self._page_bytes = page_bytes
+        self._forms_itself = forming
+        self._machine_of = machine_of
+        self._service = service
+        self._replicas = replicas
+        self._shards = shards
+        self._config = config
+        self._limits = limits
+        self._level = level
+        """The level that each group begins with."""
+        self._groups: dict[int, SimGroup] = {}
+        self._listed: dict[int, tuple[str, ...]] = {}
+        """Wrong addresses of groups: old ones, or ones that now belong to another group."""
+        self._id = b""
+        self._renewed = False
+        self._hosts = count(1)
+        self._controller_clients: WeakSet[ControllerClient] = WeakSet()
+        self.store: SimGroup | SimKvServer
+        if store == "kvsrv":
+            self.store = SimKvServer(world)
+        else:
+            serve = self._serve if service else None
+            self.store = SimGroup(
+                world,
+                0,
+                controllers,
+                KvMachine,
+                config=config,
+                limits=limits,
+                forming=forming,
+                service=serve,
+                level=level,
+            )
+            self.store._controllers = self.store._addresses
+
+    def _serve(self, group: SimGroup, peer: int, alive: SimPeer) -> None:
+        server = alive.server
+        assert server is not None
+        rpc = self._world.net.rpc(alive.host) if alive.replica is None else alive.replica.rpc
+        nonce = self._world.rng("nonce", alive.host.name, alive.node.core.state.boot).randbytes(12)
+        service = ControllerService(
+            alive.node,
+            server.machine,
+            self._group_of(rpc, alive.host.name),
+            server.not_leader,
+            nonce=nonce,
+            shards=self._shards,
+            wall_ms=partial(self._world._wall_ms, alive.host.name),
+            level=alive.level,
+            page_bytes=self._page_bytes,
+            cluster=self._id,
+            renewed=self._renewed,
+            replica=alive.replica,
+        )
+        if alive.replica is not None:
+            alive.service = service
+            return
+        server.extra = lambda call: service.on_request(call) if call.method in CONTROL_METHODS else refuse_unknown(call)
+        alive.tasks.append(service.run)
+
+    def _group_of(self, rpc: RpcClient, name: str) -> Any:
+        known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
+
+        def group_of(gid: int, addresses: tuple[str, ...]) -> GroupCaller:
+            key = (gid, addresses)
+            if key not in known:
+                known[key] = GroupCaller(rpc, gid, addresses, rng=self._world.rng("group clerk", name, gid))
+            return known[key]
+
+        return group_of
+
+    # --- parts ---------------------------------------------------------------------------------------------------
+
+    @property
+    def controllers(self) -> tuple[str, ...]:
+        """The addresses of the controllers. In a `World`, give them to `shardkv.connect`."""
+        return self.store._addresses
+
+    @property
+    def token(self) -> str:
+        """The operator's token, for `shardkv.connect` in a `World`. It is empty in a `SimWorld`: use `client` there."""
+        return self._world.net._token
+
+    def _raft_groups(self) -> list[SimGroup]:
+        """All Raft groups, the controllers first. A `kvsrv` is not one of them."""
+        first = [self.store] if isinstance(self.store, SimGroup) else []
+        return first + [self._groups[gid] for gid in sorted(self._groups)]
+
+    def group(self, gid: int) -> SimGroup:
+        """A group by its number. Group 0 are the controllers. A new group is created, but not started."""
+        if gid == 0:
+            assert isinstance(self.store, SimGroup), "group 0 is a kvsrv"
+            return self.store
+        if gid not in self._groups:
+            self._groups[gid] = SimGroup(
+                self._world,
+                gid,
+                self._replicas,
+                lambda: self._machine_of(self._shards, gid),
+                config=self._config,
+                limits=self._limits,
+                lease_reads=self._lease_reads,
+                sessions_max=self._sessions_max,
+                forming=self._forms_itself,
+                level=self._level,
+            )
+            self._groups[gid]._controllers = self.store._addresses
+            if any(self._cuts):
+                self._cut(self._cuts)
+        return self._groups[gid]
+
+    def start_group(self, gid: int) -> SimGroup:
+        """Start all peers of a group, and return it."""
+        group = self.group(gid)
+        group.start()
+        return group
+
+    def _start_copy(self, name: str) -> SimCluster:
+        """Start a cluster with another id on other hosts, from copies of the disks of the peers that are up. Its
+        controllers must be told the addresses of its groups."""
+        new = copy(self)
+        new._id, new._listed = name.encode(), {}
+        new.store = self.group(0)._start_copy(name, KvMachine, new._serve if self._service else None)
+        machine = partial(GroupMachine, self._shards)
+        new._groups = {gid: group._start_copy(name, machine) for gid, group in self._groups.items() if group.peers}
+        return new
+
+    def _servers(self, gid: int) -> tuple[str, ...]:
+        """The addresses of a group that the controllers are told."""
+        return self._listed.get(gid) or self.group(gid)._addresses
+
+    def _client_host(self, kind: str = "client") -> SimHost:
+        """Start a new host for a client."""
+        return self._world._host(f"{kind}-{next(self._hosts)}")
+
+    def _controller(self) -> SimController:
+        """A controller on a new host of a client, as in the labs."""
+        host = self._client_host("controller")
+        rpc = self._world.net.rpc(host)
+        rng = self._world.rng("store clerk", host.name)
+        client = make_group_client(rpc, self.store._addresses, rng=rng, sessions=self._store_sessions)
+        controller = Controller(
+            RemoteStore(client),
+            self._group_of(rpc, host.name),
+            nonce=self._world.rng("nonce", host.name).randbytes(12),
+            shards=self._shards,
+            wall_ms=partial(self._world._wall_ms, host.name),
+            page_bytes=self._page_bytes,
+            cluster=self._id,
+            level=self._level_now,
+        )
+        return SimController(host, controller)
+
+    def _level_now(self) -> int:
+        """The cluster's level, for a controller outside of group 0."""
+        peers = self.store.peers.values() if isinstance(self.store, SimGroup) else ()
+        return max((self._level, *(peer.level.committed() for peer in peers)))
+
+    def client(  # type: ignore[override]  # it is older than `Cluster.client`, which `shardkv_both` gives instead
+        self,
+        host: SimHost | None = None,
+        *,
+        own_controller: bool | None = None,
+        deadline_s: float | None = None,
+        sessions: bool = True,
+        resend: bool = False,
+    ) -> Client:
+        """A client of the key/value service, on a new host or on this one. Its calls wait forever unless they have a
+        deadline. In a `World` it is on the host that calls this.
+
+        It asks the controller peers for the configuration, as in production. With `own_controller` it reads the configuration
+        from their store itself, as in the labs. That is the default in a cluster without controller peers.
+        """
+        self._world._has_patient_client |= deadline_s is None
+        machine = host or self._client_host()
+        rpc: Any = self._world.net.rpc(machine)
+        rng = self._world.rng("clerk", machine.name)
+        if own_controller is False or (own_controller is None and self._service):
+            kv = make_client(rpc, self.store._addresses, rng, deadline_s=deadline_s, sessions=sessions, resend=resend)
+        else:
+            kv = Client(self._own_router(rpc, machine, rng), deadline_s=deadline_s, sessions=sessions, resend=resend)
+        if type(self._world.net) is TcpNetwork:  # in a `World` the client shares its host
+            kv._use(Runtime.with_driver(kv, TcpDriver(rpc)))
+        elif playing.loop is not None:
+            kv._use(Runtime(run=playing.loop.run_on_trio))
+        return kv
+
+    def _own_router(self, rpc: RpcClient, machine: SimHost, rng: Random) -> Router:
+        """A router that reads the configuration from the store."""
+        store = RemoteStore(make_group_client(rpc, self.store._addresses, rng=rng))
+        reader = Controller(store, self._group_of(rpc, machine.name), nonce=b"", shards=self._shards, cluster=self._id)
+
+        async def query() -> Routing:
+            return await reader.query()
+
+        return Router(rpc, query, rng)
+
+    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
+        """See `Cluster.controller_client`."""
+        only = None if peer is None else self._controller_address(peer)
+        host = self._client_host()
+        rpc, rng = self._world.net.rpc(host), self._world.rng("control", host.name)
+        if only is not None:
+            return client_of_one(rpc, only, rng)
+        self._controller_clients.add(client := ControllerClient(rpc, self.store._addresses, rng))
+        return client
+
+    # --- members -------------------------------------------------------------------------------------------------
+
+    async def _add_peer(self, gid: int) -> str:
+        group = self._group(gid)
+        newest = max((one.node.core.state for one in group.peers.values()), key=attrgetter("commit"), default=None)
+        learners = [] if newest is None else [one.id for one in newest.committed_membership.learners]
+        peer = min(learners, default=1 + max(group._incarnations))  # a learner is left from a call that has failed
+        if peer in group.names:
+            group.start(peer)
+        else:
+            group._add(peer, await self._change_members(group, Method.PEER_ADD, peer, 1))
+            self._members_changed(group)
+        while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
+            name = server_name(gid, peer)
+            if any(self._down().get(name) == crashed_at(point) for _, point in self._awaited):
+                return name
+            await trio.sleep(STATUS_S)
+        if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves
+            await self.controller_client().report(gid, self.addresses(gid))
+        return group.names[peer]
+
+    async def _remove_peer(self, name: str) -> None:
+        group, peer = self._find(name)
+        with trio.move_on_after(KNOWN_S):
+            while not group._gid and not self._are_known({at for one, at in self.addresses(0).items() if one != name}):
+                await trio.sleep(STATUS_S)
+        await self._change_members(group, Method.PEER_REMOVE, peer)
+        if peer in group.peers:
+            await self._stop(name)
+            self._world._down[name] = REMOVED
+        self._left.setdefault(name, (_as_known_now(group), peer))
+        group.names.pop(peer, None)
+        self._members_changed(group)
+
+    def _are_known(self, controllers: set[str]) -> bool:
+        """Return whether every running peer of the shard groups knows these addresses of controllers. `shardkv peer remove`
+        waits for that too."""
+        replicas = (alive.replica for group in self._groups.values() for alive in group.peers.values())
+        return all(controllers <= set(replica.controllers()) for replica in replicas if replica is not None)
+
+    async def _change_members(self, group: SimGroup, method: Method, *args: int) -> LogId:
+        host = self._client_host()
+        rng = self._world.rng("members", host.name)
+        caller = GroupCaller(self._world.net.rpc(host), group._gid, group._addresses, rng=rng)
+        reply = await caller.call(method, list(args), deadline_s=None, late_s=ATTEMPT_S)
+        if code_in(reply) is not Code.OK:
+            raise Refused(reason_in(reply))
+        return unpack_log_id(reply[1])
+
+    def _members_changed(self, group: SimGroup) -> None:
+        members = tuple(Member(peer, group._incarnations[peer]) for peer in group.names)
+        group._membership = Membership(members, level=group._membership.level)
+        for one in self._raft_groups():
+            one._controllers = self.store._addresses
+        for client in self._controller_clients:  # those of a real cluster read the addresses for each call
+            client._group.know(self.store._addresses, replace=False)
+        if any(self._cuts):
+            self._cut(self._cuts)
+
+    def sweep_from_here(self) -> None:
+        """Tell `sim_cluster_sweep` that the test so far was preparation: it crashes only at points after the last such call.
+        Without that marker, this does nothing."""
+        self._world._on_prepared()
+
+    async def _begin(self, groups: int, *, join: bool = True) -> None:
+        """Start all peers, and create the first configuration."""
+        for gid in range(1, groups + 1):
+            self.group(gid)
+        if isinstance(self._world, JoinedWorld):  # real peers ask for the controllers' leader often until there is one
+            await self.start_group(0).wait_leader()
+        for group in self._raft_groups():
+            group.start()
+        for group in self._raft_groups():
+            await group.wait_leader()
+        await self.controller_client().init({gid: self._servers(gid) for gid in self._groups if join or gid == 1})
+        if self._faults.strict:
+            await self.settle()
+        for tell in ON_READY:
+            tell(self._world, self._raft_groups)
+
+    async def _set_up(self, controller: Controller) -> ShardConfig:
+        """Start group 0 and group 1, and create the first configuration, in which group 1 has all shards."""
+        self.store.start()
+        self.start_group(1)
+        await self.store.wait_leader()
+        await self.group(1).wait_leader()
+        await controller.init_config({1: self._servers(1)})
+        if self._world.net._real:  # real peers get the tokens of programs from the controllers
+            grants = {role.name: Grant(role.name, TOKENS[role].verifier, role, 0) for role in (Role.READ, Role.WRITE)}
+            await change_tokens(controller.records, lambda known: known.update(grants))
+        return (await controller.current())[0]
+
+
+def _as_known_now(group: SimGroup) -> SimGroup:
+    """Return a copy that keeps the present members and runs none of them, from which a removed peer can start."""
+    known = copy(group)
+    known.names, known._incarnations, known.peers = dict(group.names), dict(group._incarnations), _Living(known)
+    known._disk_faults = {}
+    return known
+
+
+async def start_cluster(
+    world: SimWorld | World, *, ctrl_peers: int = 3, groups: int = 2, replicas: int = 3, shards: int = NSHARDS
+) -> SimCluster:
+    """Start a whole cluster as in production: the controllers, and groups that serve the shards. It is ready when this
+    returns.
+
+    In a `World` each peer is a host of that world, such as "server-1-0". Programs on other hosts reach the cluster with
+    `shardkv.connect(cluster.controllers, token=cluster.token)`. A world has room for one cluster.
+    """
+    inner = sim_world_of(world)
+    if inner is not world and server_name(0, 0) in inner.net.hosts:
+        raise ValueError("this world has a cluster already")
+    cluster = SimCluster(inner, controllers=ctrl_peers, replicas=replicas, shards=shards, service=True)
+    await cluster._begin(groups)
+    return cluster

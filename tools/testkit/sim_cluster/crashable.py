@@ -1,0 +1,242 @@
+"""The methods that a simulated cluster shares with one of real processes."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from itertools import permutations
+from math import inf
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import trio
+
+from shardkv.config import ShardConfig
+from shardkv.peer.followers import short_followers
+from shardkv.places import split_name
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.types import Mode
+from shardkv.store.engine import StoreError
+from shardkv.store.memory_engine import MemoryEngine
+from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.local import HAND_OVER_S
+from shardkv.tools.inspect.api import DiskError, Disks, Peer
+from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
+from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED, Trap
+from shardkv.tools.testkit.harness.damage import Chooser
+from shardkv.tools.testkit.harness.progress import Progress
+from shardkv.tools.testkit.harness.snapshots import snapshot_group
+from shardkv.tools.testkit.harness.stored_config import read_stored_config
+from shardkv.tools.testkit.sim_cluster.directories import Copies, cluster_id, open_copies, write_copies
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.points import SimTrap, kill, watching
+from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.tools.testkit.world.base.current import for_real
+
+
+class CrashableGroups(Cluster):
+    """The base of `SimCluster`."""
+
+    _world: SimWorld
+    _shards: int
+    _copies: Copies
+    _left: dict[str, tuple[SimGroup, int]]
+    """For each removed peer, its group as it last knew it, and its number there."""
+
+    @abstractmethod
+    def _raft_groups(self) -> list[SimGroup]:
+        """All Raft groups."""
+
+    def _find(self, name: str) -> tuple[SimGroup, int]:
+        self._need_peer(name)
+        return next((group, peer) for group in self._raft_groups() for peer, its in group.names.items() if its == name)
+
+    def _group(self, gid: int) -> SimGroup:
+        self._need_group(gid)
+        return next(group for group in self._raft_groups() if group._gid == gid)
+
+    def _gids(self) -> list[int]:
+        return [group._gid for group in self._raft_groups()]
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]:
+        """The addresses of the peers by name, of one group or of all."""
+        groups = self._raft_groups() if gid is None else [self._group(gid)]
+        return {name: at for group in groups for name, at in zip(group.names.values(), group._addresses, strict=True)}
+
+    async def _leader(self, gid: int, limit_s: float) -> str:
+        group = self._group(gid)
+        try:
+            return group.names[await group.wait_leader(limit_s)]
+        except trio.TooSlowError:
+            raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s") from None
+
+    def _state(self, name: str) -> State:
+        group, peer = self._find(name)
+        return "down" if peer not in group.peers else "paused" if group.peers[peer].host.paused else "running"
+
+    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
+        found = {}
+        for name in names:
+            group, peer = self._find(name)
+            its = group.peers[peer].node.status()
+            voters = tuple(group.names.get(member.id, "") for member in its.membership.voters)
+            indexes = its.commit, its.flushed.index, its.last.index
+            short = ([peer] if group.peers[peer].node.no_space else []) + short_followers(group.peers[peer].node)
+            recovering, no_space = its.mode is Mode.RECOVERING, tuple(group.names.get(one, "") for one in short)
+            found[name] = Progress(its.role.name.lower(), its.term, *indexes, recovering, voters, no_space)
+        return found
+
+    async def _kill(self, name: str) -> None:
+        kill(*self._find(name), KILLED)
+        await trio.lowlevel.checkpoint()
+
+    async def _stop(self, name: str) -> None:
+        group, peer = self._find(name)
+        alive = group.peers[peer]
+        alive.host.resume()
+        with trio.move_on_after(HAND_OVER_S):
+            if isinstance(alive.host, TcpHost):
+                alive.host.stop.set()
+                await self._world._until(lambda: not alive.host.alive, 0.01)
+            else:
+                await alive.node.stop()
+                await alive.log.drain()
+        if peer in group.peers:  # also if a sweep has crashed and restarted it meanwhile
+            kill(group, peer, STOPPED)
+
+    async def _power_cut(self, *names: str) -> None:
+        for name in names:
+            kill(*self._find(name), POWER_CUT, powered=False)
+        await trio.lowlevel.checkpoint()
+
+    async def _flush_now(self, gids: Sequence[int]) -> None:
+        """Do nothing: `settle` can wait for the timers by which simulated peers store their state, because they cost no
+        real time."""
+
+    async def _start(self, name: str, limit_s: float) -> None:
+        __tracebackhide__ = True
+        group, peer = self._left.get(name) or self._find(name)
+        if peer in group.peers:
+            raise ClusterError(f"{name} runs already")
+        try:
+            group.start(peer)
+        except StoreError as error:
+            if not self._faults.strict:
+                raise
+            kill(group, peer, str(error))
+            self._world.net.crash(name)
+            raise ClusterError(f"{name}: {error}") from None
+        await trio.lowlevel.checkpoint()
+
+    async def _start_removed(self, name: str, limit_s: float) -> None:
+        __tracebackhide__ = True
+        if (name, "log") not in self._world._disks:
+            raise cannot_return(name)
+        await self._start(name, limit_s)
+
+    async def _replace(self, name: str, limit_s: float) -> None:
+        group, peer = self._find(name)
+        if not await group._replace(peer, limit_s, is_lost=False):
+            why = f"group {group._gid} has no leader that a majority without {name} follows"
+            raise ClusterError(f"{name} was not replaced: {why}")
+
+    def _pause(self, name: str) -> None:
+        self._world.net.hosts[name].pause()
+
+    def _resume(self, name: str) -> None:
+        self._world.net.hosts[name].resume()
+
+    def _cut(self, cuts: Cuts) -> None:
+        net, links = self._world.net, permutations([*self.addresses(), *self._left], 2)
+        delays = {link: cuts.delay_s(*link) for link in links}
+        net._blocked.mend(link for link in delays if self._cuts.delay_s(*link) == inf)
+        net._blocked.cut(link for link, late_s in delays.items() if late_s == inf)
+        net._late_s = {link: late_s for link, late_s in delays.items() if 0 < late_s < inf}
+        self._cuts = cuts
+
+    def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
+        for group in self._raft_groups():
+            before = group._disk_faults
+            group._disk_faults = {peer: faults[name] for peer, name in group.names.items() if name in faults}
+            for peer in group.peers:
+                if before.get(peer) != group._disk_faults.get(peer):
+                    group._apply_disk_faults(peer)
+        self._disk_faults = faults
+
+    def _watch_disk_error(self, name: str) -> Callable[[], bool]:
+        group, peer = self._find(name)
+        since = len(group._died)
+        return lambda: any(who == peer and isinstance(error, StoreError) for who, error in group._died[since:])
+
+    def _reaches(self, one: str, other: str) -> bool:
+        """The network may have cuts of its own."""
+        return self._world.net._blocked.isdisjoint([(one, other), (other, one)])
+
+    def _has_disk(self, name: str) -> bool:
+        return (name, "log") in self._world._disks or name not in self._find(name)[0]._made
+
+    def _wipe(self, name: str) -> None:
+        group, peer = self._find(name)
+        group._lose_disks(peer)
+
+    def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:
+        disk = self._world._disks[name, part]
+        with MemoryEngine(disk).read() as txn:
+            chosen = choose(txn)
+        if chosen is not None:
+            disk.corrupt(*chosen)
+        return chosen is not None
+
+    def _all_disks(self) -> Path:
+        return self._copies.write(self._raft_groups(), whole=True)
+
+    async def disks(self) -> Disks:
+        """See `Cluster.disks`."""
+        await trio.lowlevel.checkpoint()
+        return open_copies(self._all_disks(), lambda name: self._state(name) != "down")
+
+    async def _disk(self, name: str) -> Peer:
+        group, peer = self._find(name)
+        await trio.lowlevel.checkpoint()
+        return self._copies.of(
+            name, [one for one in self._raft_groups() if one is group or not one._gid], running=peer in group.peers
+        )
+
+    async def _stored_config(self, name: str) -> ShardConfig:
+        try:
+            await trio.lowlevel.checkpoint()
+            with for_real(), TemporaryDirectory() as folder:
+                write_copies([self._group(0)], Path(folder))
+                return read_stored_config(Path(folder, name), cluster_id(self._world), self._shards)
+        except DiskError as error:
+            raise ClusterError(f"{name} has no configuration that can be read: {error}") from error
+
+    async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
+        group = self._group(gid)
+
+        def running() -> dict[str, Node]:
+            return {alive.host.name: alive.node for _, alive in sorted(group.peers.items()) if not alive.host.paused}
+
+        async def compact(name: str, index: int, prepare: bool) -> tuple[bool, int]:
+            node = running().get(name)
+            return (False, 0) if node is None else node.compact_to(index, prepare)
+
+        await snapshot_group(gid, lambda: [name for name in running() if name not in left_out], compact, limit_s)
+
+    @asynccontextmanager
+    async def _trap(self, name: str, point: str, occurrence: int) -> AsyncIterator[Trap]:
+        if name not in self.addresses() and (numbers := split_name(name)):  # `add_peer` will start it
+            group, peer = self._group(numbers[0]), numbers[1]
+        else:
+            group, peer = self._find(name)
+        if self._faults.strict and point.partition(".")[0] in ("shrink", "write"):
+            raise WrongCall(f"simulated peers have no LMDB, so they never reach {point}: use shardkv_cluster")
+        trap = SimTrap(group, peer, point, occurrence)
+        with watching(group, trap.seen):
+            yield trap
+
+    def _down(self) -> dict[str, str]:
+        return self._world._down

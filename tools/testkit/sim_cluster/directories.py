@@ -1,0 +1,181 @@
+"""Simulated disks as real directories, which `shardkv inspect` and `shardkv.disks` can read."""
+
+from __future__ import annotations
+
+import atexit
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import mkdtemp
+from types import MappingProxyType
+from typing import Any
+
+from shardkv.peer.cut_entries import save_cut_entries
+from shardkv.peer.past_format import FOLDER as PAST_FOLDER
+from shardkv.places import MANIFEST_FILE
+from shardkv.raftlog.storage import format_of
+from shardkv.raftlog.types import LEVEL
+from shardkv.store.directory import DATA_FILE
+from shardkv.store.engine import StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.memory_engine import MemoryDisk
+from shardkv.store.segments import DiskFiles
+from shardkv.store.stamp import KEY as STAMP_KEY
+from shardkv.store.stamp import Stamp
+from shardkv.tools.inspect.api import DiskError, Disks, Entry, Peer, State, open_peer
+from shardkv.tools.inspect.api import open as open_disks
+from shardkv.tools.inspect.starts import Start
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.tools.testkit.world.base.current import for_real
+
+
+def cluster_id(world: SimWorld) -> bytes:
+    """The id of the cluster in the directories that are written from this world."""
+    return world.rng("cluster id").randbytes(16)
+
+
+def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
+    """Write the directory of every peer below `folder`, as if all peers stopped now. Raises `CannotOpen` if one
+    exists already."""
+    made = set()
+    for group in groups:
+        world = group._world
+        for peer, name in group.names.items():
+            for kind in ("log", "state"):
+                if (disk := world._disks.get((name, kind))) is not None:
+                    stamp = Stamp(
+                        kind, cluster_id(world), group._gid, peer, group._incarnations[peer], version=format_of(LEVEL)
+                    )
+                    LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_fill, disk))
+                    made.add(folder / name)
+            if folder / name not in made:
+                continue
+            for entries in world._cut_entries.get(name, ()):
+                save_cut_entries(folder / name, group._gid, peer, entries)
+            if (past := world._pasts.get(name)) is not None:
+                for number in past.sizes():
+                    DiskFiles(folder / name / PAST_FOLDER).append(number, past.read(number))
+    return sorted(made)
+
+
+def _fill(disk: MemoryDisk, txn: Any) -> None:
+    """The records are copied with their checksums, so that damage stays."""
+    for name, table in disk.tables.items():
+        for key in table.keys:
+            if (name, key) != ("meta", STAMP_KEY):
+                txn._txn.put(key, table.records[key], db=txn._db(name))
+
+
+def write_copies(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
+    """`write_directories` for a test. Raises `DiskError`."""
+    try:
+        return write_directories(groups, folder)
+    except StoreError as error:
+        raise DiskError(f"the simulated disks cannot be copied: {error}") from None
+
+
+class Copies:
+    """The copies of one cluster's disks. They stay in `folder`, or else in a temporary one until the process exits."""
+
+    def __init__(self, world: SimWorld, folder: Path | None = None) -> None:
+        self._id = cluster_id(world)
+        self._folder = folder
+        self._marks: dict[Path, list[tuple[int, int]]] = {}
+        world._changed_copies = self.changed
+        if world._faults.strict:  # the same test runs on real peers, where the change has an effect without a start
+            world._faults.checks.append(self.changed)
+
+    def write(self, groups: Sequence[SimGroup], *, whole: bool = False) -> Path:
+        """A new directory with their disks. If they are the `whole` cluster, it lists them, so that a lost one is missed."""
+        with for_real():
+            if self._folder is None:
+                self._folder = Path(mkdtemp(prefix="shardkv-disks-"))
+                atexit.register(shutil.rmtree, self._folder, ignore_errors=True)
+            folder = Path(mkdtemp(prefix="copy-", dir=self._folder))
+            self._marks |= {place: _marks(place) for place in write_copies(groups, folder)}
+            if whole:
+                head = f'# Copies of simulated disks: they can be read, not started.\ncluster = "{self._id.hex()}"\n'
+                (folder / MANIFEST_FILE).write_text(head + "".join(_listed(group) for group in groups if group._made))
+        return folder
+
+    @contextmanager
+    def temporary(self, groups: Sequence[SimGroup]) -> Iterator[Path]:
+        """Copy the disks of a whole cluster for the duration of the block. Call it outside of the world's run."""
+        folder = self.write(groups, whole=True)
+        try:
+            yield folder
+        finally:
+            self._marks = {place: marks for place, marks in self._marks.items() if place.parent != folder}
+            shutil.rmtree(folder)
+
+    def of(self, name: str, groups: Sequence[SimGroup], *, running: bool) -> Peer:
+        """A new copy of a peer's disk. The other peers lie beside it, for they know what is committed. Raises `DiskError`."""
+        with for_real():
+            return _Copy(**{**vars(open_peer(self.write(groups) / name)), "running": running})
+
+    def changed(self, name: str | None = None) -> list[str]:
+        """Describe, once, each copy whose log or state the test has changed or deleted: of one peer, or of all."""
+        with for_real():
+            places = [at for at, marks in self._marks.items() if name in (None, at.name) and _marks(at) != marks]
+        for place in places:
+            del self._marks[place]
+        way = "which has no effect on the simulated peer: use `cluster.wipe` or `cluster.damage`"
+        return [f"the test has changed a copy of the disk of {place.name}, {way}" for place in places]
+
+
+def _marks(place: Path) -> list[tuple[int, int]]:
+    return [(file.stat().st_size, file.stat().st_ctime_ns) for file in sorted(place.glob(f"*/{DATA_FILE}"))]
+
+
+def _listed(group: SimGroup) -> str:
+    return (
+        f"\n[groups.{group._gid}]\ncreated = true\npeers = {list(group.names)}\n"
+        f"incarnations = {[group._incarnations[peer] for peer in group.names]}\n"
+    )
+
+
+def open_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
+    """`shardkv.disks.open` for what `Copies.write` has written."""
+    with for_real():
+        found = open_disks(folder)
+    peers = {name: _Copy(**{**vars(peer), "running": is_running(name)}) for name, peer in found.peers.items()}
+    return _AllCopies(**{**vars(found), "peers": MappingProxyType(peers)})
+
+
+class _AllCopies(Disks):
+    """See `_Copy`."""
+
+    configurations = for_real()(Disks.configurations)
+    timeline = for_real()(Disks.timeline)
+    verdict = for_real()(Disks.verdict)
+    lost_writes = for_real()(Disks.lost_writes)
+
+
+@dataclass(frozen=True)
+class _Copy(Peer):
+    """It is read with real files and processes, also from inside a `World`."""
+
+    def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
+        """See `Peer.entries`. The world must not stay switched off while the caller goes through them."""
+        found: list[Entry] = []
+        try:
+            with for_real():
+                found.extend(super().entries(first, last))
+        except DiskError:
+            yield from found
+            raise
+        yield from found
+
+    def starts(self) -> tuple[Start, ...]:
+        """See `Peer.starts`."""
+        with for_real():
+            return super().starts()
+
+    def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
+        """See `Peer.state`."""
+        with for_real():
+            return super().state(index, prefix=prefix)

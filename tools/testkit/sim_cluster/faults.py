@@ -1,0 +1,183 @@
+"""Random faults for users' tests of a simulated group or cluster.
+
+`shardkv simulate` has many more kinds, see `shardkv.tools.simulate.faults`. Several of them happen at the same time
+there, which needs the bookkeeping of that command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Any
+
+import trio
+
+from shardkv.raftlog.types import Mode
+from shardkv.tools.common.cuts import CUTS, Cut, between, describe
+from shardkv.tools.common.fault_names import kinds_in
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import UNRELIABLE
+from shardkv.tools.testkit.world import World
+
+Fault = Callable[[SimGroup, int, Random], AbstractAsyncContextManager[str]]
+"""The fault lasts as long as its block. It gives a text that says whom it has hit. A fault may ignore the peer, and hit the
+whole group or all hosts."""
+
+
+@asynccontextmanager
+async def _crash(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+    group.crash(peer)
+    yield group.names[peer]
+    group.start(peer)
+
+
+@asynccontextmanager
+async def _crash_group(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+    group.crash()
+    yield f"group {group._gid}"
+    group.start()
+
+
+@asynccontextmanager
+async def _pause(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+    host = group.peers[peer].host
+    host.pause()
+    try:
+        yield host.name
+    finally:
+        host.resume()
+
+
+@asynccontextmanager
+async def _loss(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+    net = group._world.net
+    before, net.conditions = net.conditions, UNRELIABLE
+    try:
+        yield "all hosts"
+    finally:
+        net.conditions = before
+
+
+@asynccontextmanager
+async def _cut(cut: Cut, group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+    links = cut.draw(group._hosts(peer), rng)
+    with group._world.cut(links):
+        yield describe(links)
+
+
+def cut_fault(cut: Cut) -> Fault:
+    """The fault that cuts the network like this."""
+    return partial(_cut, cut)
+
+
+@asynccontextmanager
+async def _disk(
+    group: SimGroup, peer: int, rng: Random, *, stall: float = 0.0, error: float = 0.0
+) -> AsyncIterator[str]:
+    writers = (group.peers[peer].log, group.peers[peer].state)
+    before = [writer.conditions for writer in writers]
+    for writer in writers:
+        writer.conditions = replace(writer.conditions, stall=stall, error=error)
+    try:
+        yield group.names[peer]
+    finally:
+        for writer, conditions in zip(writers, before, strict=True):
+            writer.conditions = conditions
+
+
+@asynccontextmanager
+async def _snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+    nodes = [alive.node for number, alive in group.peers.items() if number != peer]
+    before = [node.limits for node in nodes]
+    for node in nodes:
+        node.limits = replace(node.limits, log_bytes=1, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
+    try:
+        with group._world.cut(between([group.names[peer]], group.names.values())):
+            yield group.names[peer]
+    finally:
+        for node, limits in zip(nodes, before, strict=True):
+            node.limits = limits
+
+
+@asynccontextmanager
+async def _lose_disk(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+    if len(group.names) < 3:
+        yield ""  # nobody could replace it
+        return
+    group.crash(peer)
+    yield group.names[peer]
+    while not await group._replace(peer):
+        pass  # the group has no leader yet
+    while peer in group.peers and group.peers[peer].node.core.state.mode is Mode.RECOVERING:
+        await trio.sleep(0.05)
+
+
+FAULTS: dict[str, Fault] = {
+    "crash": _crash,
+    "crash-group": _crash_group,
+    "pause": _pause,
+    "loss": _loss,
+    "disk-slow": partial(_disk, stall=0.5),
+    "disk-errors": partial(_disk, error=0.3),
+    "disk-lost": _lose_disk,
+    "snapshot": _snapshot,
+    **{name: cut_fault(cut) for name, cut in CUTS.items()},
+}
+"""All kinds, by name. `docs/reference/faults.md` says what each of them does."""
+ALL_KINDS = tuple(FAULTS)
+
+
+async def inject_faults(
+    target: SimGroup | SimCluster | World,
+    seconds: float,
+    *,
+    kinds: Sequence[str] = ALL_KINDS,
+    every_s: float = 0.5,
+    lasts_s: float = 1.0,
+) -> None:
+    """Inject one fault after another into a group, or into the groups of a cluster, for `seconds` of virtual time.
+
+    The world's seed decides which faults, when, and whom they hit; every second one hits a leader. `every_s` is the mean
+    time between two faults, and `lasts_s` the mean length of one. All faults have ended when this returns. If it is
+    cancelled, some peers may still be down: `settle` starts them.
+
+    With a `World` as the target this is `World.inject_faults`, with the kinds of that: it hits your hosts and the peers.
+    """
+    if isinstance(target, World):
+        chosen: dict[str, Any] = {} if kinds is ALL_KINDS else {"kinds": kinds}
+        await target.inject_faults(seconds, every_s=every_s, lasts_s=lasts_s, **chosen)
+        return
+    kinds = kinds_in(kinds, FAULTS)
+    groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
+    await inject(groups, seconds, FAULTS, kinds, every_s, lasts_s)
+
+
+async def inject(
+    groups: Sequence[SimGroup],
+    seconds: float,
+    faults: Mapping[str, Fault],
+    kinds: Sequence[str],
+    every_s: float,
+    lasts_s: float,
+) -> dict[str, int]:
+    """`inject_faults` with any table of faults. Returns how many there were of each kind."""
+    world, done = groups[0]._world, dict.fromkeys(kinds, 0)
+    rng = world.rng("faults", *(group._gid for group in groups), world.now())
+    until = world.now() + seconds
+    while (begin := world.now() + rng.expovariate(1 / every_s)) < until:
+        await trio.sleep_until(begin)
+        kind, group = rng.choice(kinds), rng.choice(groups)
+        group.start()  # a peer may have ended because of its disk
+        leaders = group.leaders()
+        peer = leaders[0] if leaders and rng.random() < 0.5 else rng.choice(list(group.names))
+        end = min(begin + rng.expovariate(1 / lasts_s), until)
+        async with faults[kind](group, peer, rng) as whom:
+            world.note(f"{kind}: {whom or 'nobody'}, for {end - begin:.3f} s")
+            await trio.sleep_until(end)
+        done[kind] += 1
+    await trio.sleep_until(until)
+    return done

@@ -1,0 +1,260 @@
+"""Sweeps a test of a simulated cluster: one run finds the named points that its peers reach, and one more run for each
+occurrence crashes there. The seed leads each run to the same occurrence, and `Run` checks that it did.
+
+By default, crashed peers restart in the same virtual instant, so a test never finds a peer down that it did not kill itself.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup
+from shardkv.tools.testkit.sim_cluster.points import kill_all, watching_all
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.tools.testkit.world.base.seeds import sub_rng
+from shardkv.tools.testkit.world.sweeps.sweep import Ending
+
+MOST_CRASHES = 100
+MOST_FAILURES = 20
+
+Target = str | int
+"""A pattern for names of peers, which crash one at a time; or the number of a group, whose peers crash together."""
+
+
+class Crash(NamedTuple):
+    """A crash when `peer` reaches `point` for the `occurrence`-th time since `start_cluster` returned."""
+
+    peer: str
+    point: str
+    occurrence: int
+    whole_group: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.peer}:{self.point}:{self.occurrence}{':group' if self.whole_group else ''}"
+
+    @classmethod
+    def parse(cls, text: str) -> Crash:
+        """The opposite of `str`."""
+        peer, point, occurrence, *group = text.split(":")
+        return cls(peer, point, int(occurrence), bool(group))
+
+    def in_words(self) -> str:
+        """For reports."""
+        who = f"the whole group crashes when {self.peer} is" if self.whole_group else f"{self.peer} crashes"
+        return f"{who} at {self.point}, occurrence {self.occurrence}"
+
+
+class Visit(NamedTuple):
+    """A peer has reached a point."""
+
+    peer: str
+    point: str
+    occurrence: int
+    gid: int
+    time_s: float
+
+
+class Run:
+    """One run of the test, with at most one crash. `expected` are the visits of the run without a crash."""
+
+    def __init__(self, crash: Crash | None = None, expected: Sequence[Visit] = (), down_s: float = 0.0) -> None:
+        self.crash, self._expected, self._down_s = crash, expected, down_s
+        self._reset()
+
+    def _reset(self) -> None:
+        self.seed: int | None = None
+        """None until the test starts a cluster."""
+        self.visits: list[Visit] = []
+        """Up to the crash."""
+        self.preparation = 0
+        """So many of the visits came before `sweep_from_here`."""
+        self.still_down: Callable[[], list[int]] = list
+        """The crashed peers that nobody has started again."""
+        self._counts: Counter[tuple[str, str]] = Counter()
+        self._crashed = False
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Follow the groups that `start_cluster` and `start_group` start inside the block."""
+        self._reset()
+        with ExitStack() as stack:
+
+            def ready(world: SimWorld, groups: Callable[[], list[SimGroup]]) -> None:
+                self.seed, world._on_prepared = world.seed, self._prepared
+                stack.enter_context(watching_all(groups, self._seen))
+
+            ON_READY.append(ready)
+            stack.callback(ON_READY.remove, ready)
+            try:
+                yield
+            finally:
+                self.still_down = self.still_down().copy  # so that a finished run does not keep its world in memory
+
+    def _prepared(self) -> None:
+        self.preparation = len(self.visits)
+
+    def _seen(self, group: SimGroup, peer: int, point: str) -> None:
+        world, name = group._world, group.names[peer]
+        if self._crashed or world._nursery.cancel_scope.cancel_called:  # the test has ended
+            return
+        self._counts[name, point] += 1
+        self.visits.append(visit := Visit(name, point, self._counts[name, point], group._gid, world.now()))
+        if self.crash is not None and visit[:3] == self.crash[:3]:
+            self._crashed = True
+            world.note(line := f"the sweep: {self.crash.in_words()}")
+            world._faults.lines.append(line)
+            victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
+            why = f"the sweep crashed it at {point}"
+            self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]
+            world._after_crash(self._down_s, lambda: self._restart(group))
+            kill_all(group, victims, why)
+
+    def _restart(self, group: SimGroup) -> None:
+        if (peers := self.still_down()) and not group._world._nursery.cancel_scope.cancel_called:
+            for peer in peers:  # this start is not the test's, so a changed copy of the disk is no mistake
+                group._world._changed_copies(group.names[peer])
+            group.start(*peers)
+
+    def missed(self) -> str:
+        """Why this run did not try its crash. Empty if it did."""
+        if self.crash is None:
+            return ""
+        if self._expected and not (self._crashed and self.visits == self._expected[: len(self.visits)]):
+            return (
+                f"The test is not deterministic: the run for {self.crash} differed from the first run before its crash. "
+                "Look for state that outlives a run: a module's variable, a fixture with a wider scope, or a real file."
+            )
+        if self._crashed:
+            return ""
+        peer, point, _, _ = self.crash
+        return f"There is no crash {self.crash}: {peer} reached {point} {self._counts[peer, point]} times."
+
+
+@dataclass
+class PointSweep:
+    """All runs of one test. `points` are patterns for names of points. A limit of None is no limit."""
+
+    targets: Sequence[Target]
+    points: Sequence[str]
+    most: int | None = MOST_CRASHES
+    down_s: float = 0.0
+    most_failures: int | None = MOST_FAILURES
+    failures: list[tuple[Run, Ending]] = field(default_factory=list)
+    problem: str = ""
+    """Why the sweep fails, whatever the test says."""
+    first: Ending = field(default_factory=Ending)
+    """How the run without a crash ended."""
+    _found: list[Crash] = field(default_factory=list)
+    _tried: list[Crash] = field(default_factory=list)
+    _skipped: int = 0
+    _not_restarted: int = 0
+    _has_preparation: bool = False
+    _stopped: bool = False
+
+    def run(self, test: Callable[[Run], Ending]) -> None:
+        """`test` runs the test once, inside `Run.watching`."""
+        self.first = test(first := Run())
+        if self.first != Ending():
+            return
+        if first.seed is None:
+            self.problem = "The test starts no simulated cluster: call `await start_cluster(world)` or `start_group`."
+            return
+        visits, self._has_preparation = first.visits[first.preparation :], first.preparation > 0
+        found = _crashes(visits, self.targets, self.points)
+        self.problem = self._unmatched(visits)
+        if self.problem:
+            return
+        self._found = found
+        for crash in _sample(found, self.most, first.seed):
+            if self.problem or len(self.failures) == self.most_failures:
+                self._stopped = True
+                return
+            run = Run(crash, first.visits, self.down_s)
+            self._count(crash, run, test(run))
+        if not self._tried:
+            self.problem = self.problem or "The test skipped itself after every crash, so it checked none."
+
+    def _count(self, crash: Crash, run: Run, ending: Ending) -> None:
+        self.problem = f"The sweep was stopped at {crash}: {ending.error}" if ending.stops else run.missed()
+        if self.problem:
+            return
+        if ending.skipped:
+            self._skipped += 1
+            return
+        self._tried.append(crash)
+        if ending.error:
+            self.failures.append((run, ending))
+        elif run.still_down():
+            self._not_restarted += 1
+
+    def _unmatched(self, visits: Sequence[Visit]) -> str:
+        """A target or a pattern that selects nothing is a mistake, even if the others select something."""
+        for target in self.targets:
+            if not _crashes(visits, [target], ["*"]):
+                busy = ", ".join(sorted({visit.peer for visit in visits})) or "none"
+                since = "sweep_from_here" if self._has_preparation else "start_cluster"
+                return f"No point is reached by {_named(target)} after `{since}`. Peers that reach one: {busy}."
+        choices = [(self.targets, [point]) for point in self.points] + [([one], self.points) for one in self.targets]
+        for targets, points in choices:
+            if not _crashes(visits, targets, points):
+                reached = ", ".join(sorted({crash.point for crash in _crashes(visits, targets, ["*"])}))
+                return (
+                    f"No point {' or '.join(points)} is reached by {' or '.join(map(_named, targets))}, only {reached}."
+                )
+        return ""
+
+    @property
+    def is_sample(self) -> bool:
+        """Whether `most` leaves crashes out."""
+        return self.most is not None and self.most < len(self._found)
+
+    def summary(self) -> str:
+        """What was tried and what was not, in one line."""
+        if not self._tried:
+            why = "fails" if self.first.error else "is skipped" if self.first.skipped else ""
+            return f"no crash was tried{why and f': the test {why} without one'}"
+        tried, found = ({crash.point for crash in crashes} for crashes in (self._tried, self._found))
+        kinds = sorted({point.partition(".")[0] for point in tried})
+        parts = [
+            f"{len(self._tried)} of {len(self._found)} crashes of {', '.join(map(_named, self.targets))}, "
+            f"at {len(tried)} of {len(found)} points ({', '.join(kinds)})"
+        ]
+        parts += [f"limited to the points {', '.join(self.points)}"] if "*" not in self.points else []
+        parts += ["only after sweep_from_here"] if self._has_preparation else []
+        parts += [f"{len(self.failures)} failed"] if self.failures else []
+        parts += [f"{self._not_restarted} ended before the restart"] if self._not_restarted else []
+        parts += [f"{self._skipped} more skipped by the test"] if self._skipped else []
+        parts += ["stopped early"] if self._stopped else []
+        return "; ".join([*parts, *([f"a sample of {self.most}"] if self.is_sample else [])])
+
+
+def _named(target: Target) -> str:
+    return f"group {target}" if isinstance(target, int) else target
+
+
+def _crashes(visits: Sequence[Visit], targets: Sequence[Target], points: Sequence[str]) -> list[Crash]:
+    """The crashes that these targets and patterns select, in the order of time."""
+    chosen = (
+        Crash(visit.peer, visit.point, visit.occurrence, isinstance(target, int))
+        for visit in visits
+        if any(fnmatchcase(visit.point, pattern) for pattern in points)
+        for target in targets
+        if (visit.gid == target if isinstance(target, int) else fnmatchcase(visit.peer, target))
+    )
+    return list(dict.fromkeys(chosen))
+
+
+def _sample(crashes: list[Crash], most: int | None, seed: int) -> list[Crash]:
+    """At most so many, in their order. The points take turns, so a rare point is not crowded out by a frequent one."""
+    turns: Counter[str] = Counter()
+    turn_of = {}
+    for crash in sub_rng(seed, "cluster sweep").sample(crashes, len(crashes)):
+        turns[crash.point] += 1
+        turn_of[crash] = turns[crash.point]
+    chosen = set(sorted(turn_of, key=turn_of.__getitem__)[:most])
+    return [crash for crash in crashes if crash in chosen]

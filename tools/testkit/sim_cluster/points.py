@@ -1,0 +1,101 @@
+"""The named points of simulated peers. All peers of a world share the failpoints of one process, so this module finds out
+which of them has reached one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+
+import trio
+
+from shardkv.store.failpoints import OBSERVERS, Failpoint
+from shardkv.tools.testkit.harness.crash_points import crashed_at
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
+from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
+from shardkv.tools.testkit.sim_cluster.world import StartEnded
+from shardkv.tools.testkit.world.base.tasks import runs_below
+
+
+@contextmanager
+def watching(group: SimGroup, seen: Callable[[int, str], None]) -> Iterator[None]:
+    """While the block runs, call `seen(peer, point)` whenever a peer of the group is at a point. It may `kill` peers."""
+    with watching_all(lambda: [group], lambda _, peer, point: seen(peer, point)):
+        yield
+
+
+@contextmanager
+def watching_all(groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup, int, str], None]) -> Iterator[None]:
+    """As `watching`, for the groups that exist at each moment."""
+
+    def observe(point: Failpoint, by: object) -> None:
+        for group in groups():
+            if (peer := _who(group, by)) is not None:
+                seen(group, peer, point.name)
+                return
+
+    OBSERVERS.append(observe)
+    try:
+        yield
+    finally:
+        OBSERVERS.remove(observe)
+
+
+def _who(group: SimGroup, by: object) -> int | None:
+    if (starting := group._world._starting) is not None:
+        return next((peer for peer, name in group.names.items() if name == starting), None)
+    return next((peer for peer, alive in group.peers.items() if _is_at_work(alive, by)), None)
+
+
+def _is_at_work(peer: SimPeer, by: object) -> bool:
+    if by is not None:
+        return by is peer.node or by is peer.log or by is peer.state
+    if isinstance(peer.host, TcpHost):
+        root = peer.host.machine._system.root
+    else:
+        root = None if peer.nursery is None else peer.nursery.parent_task
+    return trio.lowlevel.in_trio_task() and runs_below(root)
+
+
+def kill(group: SimGroup, peer: int, why: str, *, powered: bool = True) -> None:
+    """End a peer as `kill -9` does, also in the middle of its own code. That may run on until it waits, but reaches neither
+    disk nor network. A start is ended by `StartEnded`. Unless the host stays `powered`, nobody hears of it."""
+    world, name = group._world, group.names[peer]
+    world._down[name] = why
+    world.net.hosts[name]._powered = powered
+    if world._starting == name:
+        raise StartEnded
+    group.crash(peer)
+
+
+def kill_all(group: SimGroup, peers: Iterable[int], why: str) -> None:
+    """`kill` several peers in the same instant. One that is starting comes last, because its `kill` does not return."""
+    for peer in sorted(peers, key=lambda peer: group.names[peer] == group._world._starting):
+        kill(group, peer, why)
+
+
+class SimTrap:
+    """See `shardkv.tools.testkit.harness.crash_points.Trap`. `seen` is for `watching`."""
+
+    def __init__(self, group: SimGroup, peer: int, point: str, occurrence: int) -> None:
+        self._group = group
+        self._peer = peer
+        self._point = point
+        self._occurrence = occurrence
+        self._boot = self._reached = 0
+        self._struck = False
+
+    def has_struck(self) -> bool:
+        """Whether the peer has crashed there."""
+        return self._struck
+
+    def seen(self, peer: int, point: str) -> None:
+        """A peer of the group is at a point."""
+        if self._struck or (peer, point) != (self._peer, self._point):
+            return
+        world, name = self._group._world, self._group.names[peer]
+        self._reached = self._reached + 1 if self._boot == world._boots[name] else 1
+        self._boot = world._boots[name]
+        if self._reached == self._occurrence:
+            self._struck = True
+            world.note(f"{name} reaches {point}")
+            kill(self._group, peer, crashed_at(point))

@@ -1,0 +1,92 @@
+"""The peer that ships, on a simulated host.
+
+In a world with TCP a peer is what `shardkv serve` runs: the host, the replica, and all their tasks. It gets `SimHardware` in
+place of LMDB and the clocks. Its sockets and its small files (`forked`, `tokens`, `addresses` and so on) are those of its
+simulated machine, so a power cut may take what was not synced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from shardkv.codes import Code
+from shardkv.ctrler.start_config import config_after
+from shardkv.errors import leaves
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine
+from shardkv.methods import Methods
+from shardkv.peer.host import MakeService, host
+from shardkv.peer.raft_replica import RaftReplica, run_replicas
+from shardkv.peer.replica import Replica
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.standing import refuse_if_retired
+from shardkv.raftlog.machine import StateMachine
+from shardkv.store.directory import sync_directory
+from shardkv.store.engine import StoreError
+from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
+from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
+from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+
+
+class _Hosted(HostedMachine):
+    def for_client(self, reply: bytes) -> Any:
+        """The client would take anything but bytes for an error, and send the command again and again."""
+        return reply if type(reply) is bytes else [int(Code.OK), reply]
+
+
+class _Replica(RaftReplica):
+    def failed(self, text: str, error: BaseException) -> None:
+        """A real peer lives on after a request has met a bug. A simulation must fail."""
+        raise error
+
+
+def empty(directory: Path) -> None:
+    """Remove the small files of a peer whose disk is new."""
+    if files := sorted(directory.iterdir()):
+        for file in files:
+            file.unlink()
+        sync_directory(directory)
+
+
+def start_real_peer(
+    on: TcpHost,
+    settings: PeerSettings,
+    hardware: SimHardware,
+    machine: Callable[[], StateMachine],
+    *,
+    methods: Methods,
+    make_service: MakeService,
+    opened: Callable[[RaftReplica, StateMachine, str], None],
+    ended: Callable[[BaseException | None], None],
+) -> None:
+    """Start the process of a peer. Its disk is open on return; raises `StoreError` if it is refused.
+
+    `opened` gets each of its replicas, with the state machine and the damage that has ended the one before. `ended` gets the
+    error with which the process ends by itself, or None.
+    """
+
+    def make(**after: Any) -> RaftReplica:
+        own = machine()
+        hosted = own if isinstance(own, VersionedMachine) else _Hosted(own)
+        config = config_after if settings.gid == 0 and isinstance(own, KvMachine) else None
+        replica = _Replica(settings, hosted, lambda event: None, hardware=hardware, config_after=config, **after)
+        opened(replica, own, after.get("damage", ""))
+        return replica
+
+    async def run(first: Replica) -> None:
+        stop, error = on.stop, None
+        try:
+            await run_replicas(make, lambda replica: host(replica, stop, make_service, methods), first)
+        except* StoreError as errors:
+            error = leaves(errors)[0]
+        if on.alive:  # the last step of a dead peer reaches nothing, so it may fail
+            on._powered = True
+            ended(error)
+
+    def begin() -> None:
+        refuse_if_retired(settings.gid, settings.directory)
+        on.run(partial(run, make()))
+
+    on.machine._system.in_context(begin)

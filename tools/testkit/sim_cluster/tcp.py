@@ -1,0 +1,287 @@
+"""A simulated world on the hosts of a `World` (`shardkv.tools.testkit.world`): `TcpNetwork` takes the place of `SimNetwork`.
+
+Each host has a machine there, with simulated sockets and files. Peers are the real ones
+(`shardkv.tools.testkit.sim_cluster.hardware`). So frames arrive in pieces, lost packets are sent again later, and a host
+that crashes leaves half-open connections. What happens to a machine happens to its peer, and the other way round. Disks,
+faults and checks are the same as in other worlds.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import lru_cache, partial
+from math import inf
+from random import Random
+from typing import Any
+
+import trio
+
+from shardkv.client.drivers import Call, TrioDriver
+from shardkv.places import PEER_PREFIX
+from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role, Token
+from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, RequestSink
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
+from shardkv.tools.testkit.world import Host, HostCrashed, LinkConditions, World
+from shardkv.tools.testkit.world.base.current import HOST, for_real, playing
+
+CLUSTER = bytes(16)
+PORT = 7000
+TOKENS = {role: Token(bytes([role]) * TOKEN_BYTES, encrypt=False) for role in Role}
+ACCESS = Access({token.verifier: role for role, token in TOKENS.items() if role is not Role.NOBODY})
+
+
+@lru_cache
+def _link(delay_s: tuple[float, float], loss: float, bytes_per_s: float) -> LinkConditions:
+    """What TCP makes of it. A lost packet costs at least 0.2 s here, so fewer get lost."""
+    return LinkConditions(latency_s=delay_s, bytes_per_s=bytes_per_s, loss=loss / 20, split=0.3)
+
+
+class Machine(Host):
+    """The machine of a host. It tells its peer what happens to it, unless the peer is the cause."""
+
+    peer: TcpHost | None = None
+    lost_folder = False
+    _agreeing = _has_current_folder = _has_foreign_code = False
+
+    @contextmanager
+    def agreeing(self) -> Iterator[bool]:
+        """While one of the two follows the other. Gives False if that is under way already."""
+        before, self._agreeing = self._agreeing, True
+        try:
+            yield not before
+        finally:
+            self._agreeing = before
+
+    def start(self) -> None:
+        """See `Host.start`. That would make a deleted folder again."""
+        self.look_for_folder()
+        super().start()
+
+    def look_for_folder(self) -> None:
+        """Note it if the test has deleted the folder of a peer's host."""
+        with for_real():
+            self.lost_folder |= self.peer is not None and not self.folder.exists()
+
+    def _becomes(self, state: str, text: str) -> None:
+        super()._becomes(state, text)
+        with self.agreeing() as first:
+            if first and self.peer is not None:
+                self.peer.follow(state)
+
+    def _watch(self, program: partial[Any]) -> None:
+        """Our programs keep nothing in modules, and looking for it takes long."""
+
+
+class TcpHost(SimHost):
+    """A host with its machine, from one start to its end. It crashes without a word, or the system closes its connections."""
+
+    def __init__(self, name: str, machine: Host, rng: Random) -> None:
+        super().__init__(name)
+        self.machine = machine
+        self.stop = trio.Event()
+        """Tells the peer on it to end in good order."""
+        self._rng = rng
+
+    def follow(self, state: str) -> None:
+        """Its machine is "up", "paused", "killed" or "off" now."""
+        if state == "paused":
+            super().pause()
+        elif state != "up":
+            self._crash_peer()
+        elif self.alive:
+            super().resume()
+        else:
+            self._start_peer()
+
+    def run(self, program: Callable[[], Awaitable[Any]]) -> None:
+        """Run a program there until the host dies."""
+        if not self.machine._system.on_asyncio:
+            self.machine._world._spawn(self._run, program)
+        elif self.machine._process is not None and not playing.dying:
+            self.machine._process.loop.start_simulated_thread(program)
+
+    async def _run(self, program: Callable[[], Awaitable[Any]]) -> None:
+        async def unless_dead() -> None:  # the machine may have gone down and started again before this turn
+            if self.alive:
+                await program()
+
+        with suppress(HostCrashed):
+            await self.machine.run(unless_dead)
+
+    def serve(self, gid: int, requests: RequestSink) -> None:
+        """See `SimHost.serve`. A real peer opens its port itself."""
+        self.run(partial(TcpServer(CLUSTER, gid, 0, requests, access=ACCESS).serve, ("0.0.0.0", PORT)))
+
+    def died(self) -> None:
+        """See `SimHost.died`."""
+        powered = self._rng.random() >= 0.5 if self._powered is None else self._powered
+        with self.machine.agreeing() if isinstance(self.machine, Machine) else nullcontext(True) as first:
+            if first:
+                (self.machine.kill if powered else self.machine.crash)()
+
+    def pause(self) -> None:
+        """See `SimHost.pause`. Who sends to it fills its buffers."""
+        super().pause()
+        self.machine.pause()
+
+    def resume(self) -> None:
+        """See `SimHost.resume`."""
+        self.machine.resume()
+        super().resume()
+
+
+class TcpCaller:
+    """See `RpcClient`. Its calls leave from its host, whoever makes them; on a dead host they never return."""
+
+    def __init__(self, host: TcpHost) -> None:
+        self._host = host
+        self._client = TcpRpcClient(CLUSTER, token=TOKENS[host.role])
+        self._ready = trio.Event()
+        host.run(self._live)
+
+    async def _live(self) -> None:
+        async with self._client:
+            self._ready.set()
+            await trio.sleep_forever()
+
+    @property
+    def requests_sent(self) -> int:
+        """See `RpcClient`."""
+        return self._client.requests_sent
+
+    @property
+    def peers_lost(self) -> int:
+        """See `TcpRpcClient.peers_lost`."""
+        return self._client.peers_lost
+
+    def is_moving(self, address: str, gid: int | None) -> bool:
+        """See `TcpRpcClient.is_moving`."""
+        return self._client.is_moving(_with_port(address), gid)
+
+    def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
+        """See `RpcClient.start_soon`."""
+        self._host.run(work)
+
+    async def call(
+        self,
+        address: str,
+        method: int,
+        args: list[Any],
+        *,
+        gid: int | None = None,
+        timeout_s: float = DEFAULT_CALL_TIMEOUT_S,
+        keep: bool = False,
+    ) -> Any:
+        """See `RpcClient.call`."""
+        await self._ready.wait()
+        await self._host.resumed()
+        caller = HOST.set(self._host.machine._system)
+        try:
+            return await self._client.call(_with_port(address), method, args, gid=gid, timeout_s=timeout_s, keep=keep)
+        except CallFailed:
+            if not self._host.alive:
+                await trio.sleep_forever()
+            raise
+        finally:
+            HOST.reset(caller)
+
+
+class TcpDriver(TrioDriver):
+    """Makes the first attempts of a client on the connections of a `TcpCaller`, as `shardkv.connect` does on Trio."""
+
+    def __init__(self, caller: TcpCaller) -> None:
+        super().__init__(caller._client)
+        self._host = caller._host
+
+    def call(self, address: str, gid: int) -> Call | None:
+        """See `Driver.call`. A host that does not run sends nothing."""
+        return super().call(_with_port(address), gid) if self._host.alive and not self._host.paused else None
+
+
+def _with_port(address: str) -> str:
+    return address if ":" in address else f"{address}:{PORT}"
+
+
+class TcpNetwork(SimNetwork):
+    """See `SimNetwork`. Cuts and conditions are set here, and hold for `wire`."""
+
+    _real = True
+
+    def __init__(self, wire: World, rng: Random, conditions: NetConditions = RELIABLE) -> None:
+        super().__init__(rng, conditions)
+        self.pump = trio.lowlevel.checkpoint  # the wire has one
+        self.wire = wire
+        self._bandwidths: dict[tuple[str, str], float] = {}
+        """The bytes a second of the links that have a limit."""
+        self._blocked = wire.net._blocked
+        wire.net._adjust = self._slowed
+
+    def _slowed(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
+        link = self._adjusted(source, target, usual)
+        if self._late_s and (late_s := self._late_s.get((source, target))):
+            return replace(link, latency_s=(link.latency_s[0] + late_s, link.latency_s[1] + late_s))
+        return link
+
+    def _adjusted(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
+        net = self.links.get(link := (source, target), self.conditions)
+        return _link(net.delay_s, net.request_loss + net.reply_loss, self._bandwidths.get(link, inf))
+
+    def _without_effect(self) -> Iterator[str]:
+        """See `SimNetwork._without_effect`."""
+        for name, machine in self.wire.net.hosts.items():
+            if isinstance(machine, Machine):
+                machine.look_for_folder()
+                if machine.lost_folder:
+                    yield f"the deleted folder of the host {name} does not hold that peer's log and state: use `cluster.wipe`"
+
+    def _address(self, name: str) -> str:
+        return _with_port(name)
+
+    def host(self, name: str) -> TcpHost:
+        """See `SimNetwork.host`."""
+        self.crash(name)
+        machine = self.wire.net.hosts.get(name)
+        if not isinstance(machine, Machine):
+            machine = self.wire._new_host(name, (), Machine)
+        with machine.agreeing():
+            machine.start()
+        host = self.hosts[name] = TcpHost(name, machine, self.rng)
+        if name.startswith(PEER_PREFIX):
+            machine.peer = host
+        else:
+            self.later(self.rng.random(), partial(self._read_slowly, host))
+        if machine.paused:
+            host.follow("paused")
+        return host
+
+    def _break(self, source: str, target: str) -> None:
+        """See `SimNetwork._break`. Both ends get a reset."""
+        hosts = self.wire.net.hosts
+        for end in list(hosts[source]._ports.ends):
+            if end.connected and not end.dead and end.remote[1] == PORT and end.remote[0] in hosts[target].addresses:
+                end.answer_with_reset()
+                end.fail(errno.ECONNRESET)
+
+    def _read_slowly(self, host: TcpHost) -> None:
+        """Let a client's side of the network rest now and then, if the conditions say so. Replies have to wait for it."""
+        if not host.alive:
+            return
+        rests = not host.paused and self.rng.random() < self.conditions.slow_reader
+        if rests:
+            host.machine.pause()
+        self.later(self.rng.uniform(0.001, 0.3), partial(self._read_on, host, rests))
+
+    def _read_on(self, host: TcpHost, rested: bool) -> None:
+        if rested and host.alive and not host.paused:
+            host.machine.resume()
+        self.later(self.rng.random(), partial(self._read_slowly, host))
+
+    def rpc(self, host: SimHost) -> Any:
+        """See `SimNetwork.rpc`."""
+        assert isinstance(host, TcpHost)
+        return TcpCaller(host)

@@ -1,0 +1,313 @@
+"""A simulated world: its clock, network, disks, hosts and trace. `simulate` runs a function in one.
+
+The same seed always gives the same run. Trio's scheduler has a seed, and each purpose has random numbers of its own,
+so that one more draw does not change all others. Nothing that can reach a message depends on the order of a set.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from random import Random
+from typing import Any, TypeVar
+
+import trio
+
+from shardkv.errors import leaves
+from shardkv.peer.settings import PAST_BYTES
+from shardkv.raftlog.types import Entry
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.segments import MemoryFiles
+from shardkv.tools.common.cuts import Link
+from shardkv.tools.common.scheduler import seeded_scheduler
+from shardkv.tools.testkit.audit.results import Results
+from shardkv.tools.testkit.harness.crash_points import down_lines
+from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
+from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
+from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.world import World
+from shardkv.tools.testkit.world.base import hangs
+from shardkv.tools.testkit.world.base.seeds import Trace as Trace
+from shardkv.tools.testkit.world.base.seeds import sub_rng as sub_rng
+from shardkv.tools.testkit.world.base.virtual_time import run_virtual
+
+T = TypeVar("T")
+
+WALL_MS = 1_800_000_000_000
+"""The wall time at virtual time 0, in ms."""
+
+JUST_BEFORE = 1 - 1e-9
+"""At this share of its time limit, the tasks of a test are looked at: at the limit they are cancelled."""
+
+NOTES_SHOWN = 20
+"""How many notes the report of a failed test shows."""
+
+
+class StartEnded(BaseException):
+    """A peer has crashed in the middle of its start."""
+
+
+class SimWorld:
+    """A simulated world. `simulate` creates it. Tests use `now`, `rng`, `net` and `cut`."""
+
+    def __init__(self, seed: int, nursery: trio.Nursery, net: SimNetwork, disk: DiskConditions) -> None:
+        self.seed = seed
+        self._nursery = nursery
+        self._trace = Trace()
+        self.net = net
+        self.net.on_event = self._trace.add
+        self._disk_conditions = disk
+        self._disks: dict[tuple[str, str], MemoryDisk] = {}
+        self._cut_entries: dict[str, list[Sequence[Entry]]] = {}
+        """By host: what each repair has cut from its log (`shardkv.peer.cut_entries`)."""
+        self._pasts: dict[str, MemoryFiles] = {}
+        self._past_bytes = PAST_BYTES
+        self._clocks: dict[str, Callable[[], float]] = {}
+        """The monotonic clocks of hosts whose clock runs too fast or too slow."""
+        self.wall_offsets_s: dict[str, float] = {}
+        """By how much the wall clocks of hosts are wrong, by their names. They also drift like the monotonic clocks."""
+        self.now: Callable[[], float] = self.net.clock.current_time
+        """The virtual time in seconds. This is the clock's own method, because it is called very often."""
+        self._turns_at_once = False
+        """Whether a peer processes each message as soon as it arrives, like a real peer. Otherwise it first collects
+        all messages that arrive at the same time."""
+        self._watch: Watch | None = None
+        """Checks each step of each peer that starts from now on."""
+        self._audit: Results | None = None
+        """Gets the result of each restart from now on. Without it, no restart is audited."""
+        self._story: list[tuple[float, str]] = []
+        """The notes, with their times."""
+        self._boots: dict[str, int] = {}
+        self._starting: str | None = None
+        """The peer whose start is running now."""
+        self._on_prepared: Callable[[], None] = lambda: None
+        """See `SimCluster.sweep_from_here`."""
+        self._after_start: list[Callable[[], None]] = []
+        self._down: dict[str, str] = {}
+        """Why peers are down, by their names."""
+        self._faults = FaultLog()
+        self._changed_copies: Callable[[str], list[str]] = lambda name: []
+        """This function returns a sentence for each copy of the named peer's disk that the test has changed, and reports
+        each copy only once. Starting that peer is then a mistake, because the change does not reach its simulated disk."""
+        self._has_patient_client = False
+        nursery.start_soon(self.net.pump)
+
+    def rng(self, *purpose: Any) -> Random:
+        """A new generator for one purpose. Different names give independent numbers, and the same name the same again."""
+        return sub_rng(self.seed, *purpose)
+
+    def note(self, text: str) -> None:
+        """Add a line to the report of the test, which is shown if the test fails."""
+        self._story.append((self.now(), text))
+
+    async def _until(self, holds: Callable[[], bool], every_s: float) -> None:
+        """Wait until `holds()` is true, and check it every `every_s` seconds. This needs no task that runs each time,
+        so it is faster than `trio.sleep` in a loop."""
+        task, waits = trio.lowlevel.current_task(), True
+
+        def look() -> None:
+            nonlocal waits
+            if waits and holds():
+                waits = False
+                trio.lowlevel.reschedule(task)
+            elif waits:
+                self.net.later(every_s, look)
+
+        def give_up(_: object) -> trio.lowlevel.Abort:
+            nonlocal waits
+            waits = False
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        self.net.later(0.0, look)
+        await trio.lowlevel.wait_task_rescheduled(give_up)
+
+    @contextmanager
+    def cut(self, links: Iterable[Link]) -> Iterator[None]:
+        """While the block runs, nothing arrives on these links. Afterwards they are open, even if another cut has
+        them, too."""
+        links = sorted(links)
+        for source, target in links:
+            self.net.block(source, target)
+        try:
+            yield
+        finally:
+            for source, target in links:
+                self.net.unblock(source, target)
+
+    def _clock(self, name: str) -> Callable[[], float]:
+        """The monotonic clock of a host."""
+        return self._clocks.get(name, self.now)
+
+    def _wall_ms(self, name: str) -> int:
+        """Wall time as a host sees it, which may be any time since 1970."""
+        return max(0, WALL_MS + int((self._clock(name)() + self.wall_offsets_s.get(name, 0.0)) * 1000))
+
+    def _host(self, name: str) -> SimHost:
+        """Start a host with this name. An older host of the same name is gone."""
+        self._boots[name] = self._boots.get(name, 0) + 1
+        self._trace.add("start", self.now(), name, name)
+        self._down.pop(name, None)
+        return self.net.host(name)
+
+    @contextmanager
+    def _start_of(self, name: str) -> Iterator[None]:
+        """Around the start of a peer, which a crash at one of its points may end
+        (`shardkv.tools.testkit.sim_cluster.points`)."""
+        self._faults.tell(self._changed_copies(name))
+        before, self._starting = self._starting, name
+        try:
+            yield
+        except StartEnded:
+            self.net.crash(name)
+        finally:
+            self._starting = before
+        while self._after_start:
+            self._after_start.pop()()
+
+    def _after_crash(self, delay_s: float, act: Callable[[], None]) -> None:
+        """Call `act` after a delay. With 0, that is as soon as the code of a peer that crashes now is off the stack."""
+        if delay_s or self._starting is None:
+            self.net.later(delay_s, act)
+        else:
+            self._after_start.append(act)
+
+    def _down_lines(self, limit_s: float) -> list[str]:
+        """How the report of a failed test begins."""
+        hint = "cluster.client() has no deadline here, so its calls wait for ever: give it `deadline_s`"
+        return down_lines(self._down) + ([hint] if self._has_patient_client and self.now() >= limit_s else [])
+
+    def _check_faults(self) -> None:
+        """At the end of a test: tell it of its faults that had no effect."""
+        self._faults.tell([*self._faults.at_end(), *self.net._without_effect()])
+
+    def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
+        """The disk of a host, and whether it is new. A disk survives its host."""
+        known = self._disks.get((name, kind))
+        if known is not None:
+            return known, False
+        disk = self._disks[name, kind] = MemoryDisk(tables)
+        return disk, True
+
+    def _writer(
+        self, host: SimHost, kind: str, disk: MemoryDisk | MemoryEngine, on_fatal: Callable[[BaseException], Any]
+    ) -> SimWriter:
+        """A writer for this disk, for as long as the host lives."""
+        rng = self.rng("disk", host.name, kind, self._boots[host.name])
+        return SimWriter(
+            disk if isinstance(disk, MemoryEngine) else MemoryEngine(disk),
+            self.net.later,
+            rng,
+            on_fatal,
+            self._disk_conditions,
+            hold=host.hold,
+            on_commit=lambda: self._trace.add("commit", self.now(), host.name, kind),
+        )
+
+
+def simulate(
+    body: Callable[[SimWorld], Awaitable[T]],
+    *,
+    seed: int = 1,
+    net: NetConditions = RELIABLE,
+    disk: DiskConditions | None = None,
+    limit_s: float = 3600.0,
+    tcp: bool = False,
+) -> T:
+    """Run `body(world)` in virtual time and return its result. Raises `trio.TooSlowError` after `limit_s` virtual
+    seconds. With `tcp` the peers are the real ones, on simulated sockets, which takes longer."""
+    wire = World(seed, limit_s=2 * limit_s) if tcp else None
+
+    async def main() -> T:
+        __tracebackhide__ = True
+        scheduler.seed(seed)  # again, so that the order does not depend on how many steps Trio took to start
+        found: list[T] = []
+        with trio.fail_after(limit_s):
+            async with trio.open_nursery() as nursery:
+                rng = sub_rng(seed, "net")
+                network = SimNetwork(rng, net) if wire is None else TcpNetwork(wire, rng, net)
+                world = SimWorld(seed, nursery, network, disk or DiskConditions())
+                if wire is not None:
+                    wire._trace.log = lambda *event: network.on_event(*event)
+                found.append(await body(world))
+                nursery.cancel_scope.cancel()
+        return found[0]
+
+    with seeded_scheduler(seed) as scheduler:
+        if wire is None:
+            return run_virtual(main)
+        wire.net._failures_yield = False  # it only takes time
+        try:
+            return wire.run(main)
+        finally:
+            wire.close()
+
+
+class Simulation:
+    """Runs worlds from one seed, for a test. The fixture `shardkv_sim` is one. A run fails after `limit_s` virtual
+    seconds."""
+
+    def __init__(self, seed: int, limit_s: float) -> None:
+        self.seed = seed
+        self.limit_s = limit_s
+        self._world: SimWorld | None = None
+        self._ended_s = 0.0
+        self._audit = Results()
+
+    def __call__(
+        self,
+        body: Callable[[SimWorld], Awaitable[T]],
+        *,
+        net: NetConditions = RELIABLE,
+        disk: DiskConditions | None = None,
+    ) -> T:
+        """Run `await body(world)` in virtual time. Returns what it returns, and raises what it raises.
+
+        `net` and `disk` say how slow and unreliable the network and the disks are. The rules of Raft are checked after each
+        step of each peer: if one is broken, the test fails at once.
+        """
+        __tracebackhide__ = True
+        if trio.lowlevel.in_trio_run():
+            raise RuntimeError(
+                "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
+            )
+
+        places: list[str] = []
+
+        async def watched(world: SimWorld) -> T:
+            __tracebackhide__ = True
+            self._world = world
+            world._watch, world._audit = Watch(), self._audit
+            root = trio.lowlevel.current_task()
+            world.net.later(self.limit_s * JUST_BEFORE, lambda: places.extend(hangs.waiting(root)))
+            try:
+                result = await body(world)
+                self._audit.check()
+                world._check_faults()
+                return result
+            finally:
+                self._ended_s = world.now()
+
+        error: BaseException
+        try:
+            return simulate(watched, seed=self.seed, net=net, disk=disk, limit_s=self.limit_s)
+        except trio.TooSlowError:  # the world's own limit: one from the test would come in a group
+            error = hangs.too_late(self.limit_s, places)
+        except BaseExceptionGroup as group:
+            errors = leaves(group)
+            error = errors[0] if len(errors) == 1 else group
+        raise error
+
+    def _story(self) -> list[str]:
+        """How far the last run came, and its last notes. Equal traces mean equal runs."""
+        if self._world is None:
+            return [f"seed {self.seed}: no simulation was run"]
+        trace, notes = self._world._trace, self._world._story
+        left_out = [f"... {len(notes) - NOTES_SHOWN} lines before"] if len(notes) > NOTES_SHOWN else []
+        return [
+            *self._world._down_lines(self.limit_s),
+            *left_out,
+            *(f"{at:9.3f} s  {text}" for at, text in notes[-NOTES_SHOWN:]),
+            f"seed {self.seed}: at {self._ended_s:.3f} virtual s, {trace.count} events, trace {trace.hexdigest()}",
+        ]

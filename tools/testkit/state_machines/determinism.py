@@ -1,0 +1,125 @@
+"""Can this state machine be replicated? `check_machine` finds out without a cluster.
+
+Peers execute the same commands in the same order, and must come to the same state. So the check executes them three times:
+with one object, with a new object for each command, as if the peer started again each time, and in another process, which
+has another order of sets, other random numbers and another clock. All replies and states must be equal.
+
+    python -m shardkv.tools.testkit.state_machines.determinism MODULE:NAME < COMMANDS
+
+is the other process. It reads and writes JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from hashlib import blake2b
+from importlib import import_module
+
+from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
+from shardkv.raftlog.sessions import apply_operation
+from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.legacy.names import legacy_options
+
+DAY_S = 86400
+"""By how much the clock of the other process is ahead."""
+SHOWN = 80
+"""How many characters of a reply are shown."""
+
+Outcome = list[str]
+"""Of one command: the reply, the state hash, and a hash of all rows."""
+
+
+def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]) -> None:
+    """Check that a state machine is deterministic, and that it remembers everything in its tables.
+
+    `machine` is the class, or a function that makes an object; it must be at the top of a module that can be imported.
+    `commands` are executed in this order. Raises `AssertionError`, which names the first command whose outcome differs.
+    """
+    __tracebackhide__ = True
+    found = list(commands)
+    once = outcomes(machine, found)
+    restarted = outcomes(machine, found, restart=True)
+    _compare(found, once, restarted, "after a restart", "it must remember everything in its tables, not in attributes")
+    elsewhere = _in_another_process(machine, found)
+    why = "it must not depend on the order of a set, on the clock, on random numbers or on the process"
+    _compare(found, once, elsewhere, "in another process", why)
+
+
+def outcomes(machine: Callable[[], StateMachine], commands: Sequence[bytes], *, restart: bool = False) -> list[Outcome]:
+    """Execute the commands. With `restart`, each by a new object. Raises `AssertionError` if one raises an exception."""
+    __tracebackhide__ = True
+    one = machine()
+    engine = MemoryEngine(MemoryDisk(one.tables))
+    found = []
+    for index, command in enumerate(commands, 1):
+        one = machine() if restart else one
+        with engine.write() as txn:
+            try:
+                reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index), 0, LEVEL))
+            except Exception as error:  # tidy: whatever it is, it would end the peer
+                raise AssertionError(f"{_named(commands, index)} raised {type(error).__name__}: {error}") from error
+            rows = blake2b(digest_size=16)
+            for table in one.tables:
+                rows.update(repr([table, *txn.scan(table)]).encode())
+            found.append([repr(reply), one.state_hash(txn).hex(), rows.hexdigest()])
+    return found
+
+
+def _compare(commands: Sequence[bytes], once: list[Outcome], again: list[Outcome], when: str, rule: str) -> None:
+    __tracebackhide__ = True
+    for index, (one, other) in enumerate(zip(once, again, strict=True), 1):
+        if one[0] != other[0]:
+            what = f"the reply {other[0]:.{SHOWN}} and not {one[0]:.{SHOWN}}"
+        elif one != other:
+            what = "another state"
+        else:
+            continue
+        raise AssertionError(f"{when}, {_named(commands, index)} has {what}: {rule}")
+
+
+def _named(commands: Sequence[bytes], index: int) -> str:
+    return f"command {index} of {len(commands)}, {commands[index - 1]!r:.{SHOWN}},"
+
+
+def _in_another_process(machine: Callable[[], StateMachine], commands: Sequence[bytes]) -> list[Outcome]:
+    module, name = machine.__module__, machine.__qualname__
+    if module == "__main__" or not name.isidentifier():
+        raise TypeError(f"{module}.{name} must be a class or function at the top of a module that can be imported")
+    hash_seed = "78" if os.environ.get("PYTHONHASHSEED") == "77" else "77"  # another one than here
+    done = subprocess.run(
+        [
+            sys.executable,
+            *legacy_options("-m"),
+            "-m",
+            "shardkv.tools.testkit.state_machines.determinism",
+            f"{module}:{name}",
+        ],
+        input=json.dumps([command.hex() for command in commands]),
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONHASHSEED": hash_seed},
+        capture_output=True,
+        text=True,
+    )
+    if done.returncode:
+        raise AssertionError(f"in another process: {(done.stderr.strip() or 'no error message').splitlines()[-1]}")
+    found: list[Outcome] = json.loads(done.stdout.splitlines()[-1])
+    return found
+
+
+def main() -> None:
+    """Execute the commands that standard input has, and write their outcomes."""
+    now, now_ns = time.time, time.time_ns
+    time.time = lambda: now() + DAY_S
+    time.time_ns = lambda: now_ns() + DAY_S * 10**9
+    module, _, name = sys.argv[1].partition(":")
+    machine = getattr(import_module(module), name)
+    print(json.dumps(outcomes(machine, [bytes.fromhex(command) for command in json.load(sys.stdin)])))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,132 @@
+"""Real processes that run somebody's own state machine: one group, number 0, with the peers `server-0-0`, `server-0-1` and so
+on. The class must be importable from its module.
+
+`ProcessGroup` is for tests. `shardkv.tools.chaos.machine` uses the other classes, too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from random import SystemRandom
+
+import trio
+
+from shardkv.client.api import find_token
+from shardkv.peer.status import PeerStatus
+from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
+from shardkv.tools.cluster.remote.peer_calls import peer_statuses
+from shardkv.tools.legacy.names import legacy_options
+from shardkv.tools.testkit.harness.awaits import needs_trio
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+from shardkv.tools.testkit.state_machines.client import CommandClient
+from shardkv.tools.testkit.state_machines.machine_peer import create_machine_peer
+
+GID = 0
+ANSWER_S = 30.0
+EQUAL_S = 30.0
+"""How long it may take until all peers have applied the same commands."""
+
+
+class RunsMachine(LocalCluster):
+    """A cluster of one group, whose peers run `machine`."""
+
+    machine: type[StateMachine]
+
+    def process(self, name: str) -> PeerProcess:
+        """See `LocalCluster.process`."""
+        known = name in self.processes
+        process = super().process(name)
+        if known:
+            return process
+        module = self.machine.__module__
+        peer = ("-m", "shardkv.tools.testkit.state_machines.machine_peer", f"{module}:{self.machine.__qualname__}")
+        process.program = (*legacy_options("-m"), *peer)
+        home = Path(inspect.getfile(self.machine)).absolute().parents[module.count(".")]
+        process.environment["PYTHONPATH"] = os.pathsep.join((str(ROOT), str(home)))
+        return process
+
+    def _planned(self, layout: Layout) -> Manifest:
+        addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(layout.ctrl_peers))
+        return Manifest(new_cluster_id(), {GID: GroupSpec.fresh(addresses)}, layout.shards, layout.store)
+
+    def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
+        for peer in range(len(manifest.groups[gid].addresses)):
+            settings = replace(manifest.settings(self.folder, gid, peer), level=level)
+            if not (settings.directory / "log").exists():
+                create_machine_peer(settings, self.machine)
+
+    async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
+        """There is no configuration."""
+
+    async def _wait_for_tokens(self, rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
+        """Do nothing: without controllers, there is no list of tokens."""
+
+
+async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
+    """Wait until all peers have applied the same commands, and compare their state hashes. Returns what is wrong, or ""."""
+    statuses: dict[str, PeerStatus] = {}
+    with trio.move_on_after(limit_s):
+        while True:
+            statuses = await peer_statuses(rpc, addresses, 1.0)
+            if len(statuses) == len(addresses) and len({str(s["applied"]) for s in statuses.values()}) == 1:
+                hashes = {name: str(status["state_hash"]) for name, status in statuses.items()}
+                same = len(set(hashes.values())) == 1
+                return "" if same else f"peers that have applied the same commands have different states: {hashes}"
+            await trio.sleep(0.05)
+    applied = {name: status["applied"] for name, status in statuses.items()}
+    return f"{limit_s:.0f} s after the last command, not all peers have applied it: {applied}"
+
+
+@needs_trio
+class ProcessGroup(ProcessCluster):
+    """A group of real processes that run your own state machine. It runs inside a `with` or `async with` block like a
+    `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on."""
+
+    def __init__(self, folder: Path, machine: type[StateMachine], replicas: int = 3, *, cuts: bool = False) -> None:
+        super().__init__(folder, ctrl_peers=replicas, cuts=cuts)
+        self._service = False
+        self._local = RunsMachine(folder)
+        self._local.machine, self._local.failpoints = machine, self._failpoints
+
+    async def call(self, command: bytes, deadline_s: float = ANSWER_S) -> bytes:
+        """Send a command until there is a reply, and return that. The command takes effect exactly once.
+
+        Raises `ClusterError` if a peer has ended because of an error, or if there is no reply after `deadline_s`. The
+        command may then have taken effect. Raises `shardkv.Refused` if all peers refuse it, or `shardkv.Maybe` if a reply
+        was lost before.
+        """
+        async with TcpRpcClient(token=find_token()) as rpc:
+            client = CommandClient(rpc, self.controllers, SystemRandom(), self._need_no_deaths, gid=GID)
+            with trio.move_on_after(deadline_s):
+                return await client.call(command)
+        raise ClusterError(f"no reply to {command!r:.80} after {deadline_s:.0f} s")
+
+    async def check_states(self) -> None:
+        """Wait until all peers have applied the same commands, and check that their states are equal. All peers must be up.
+        Raises `AssertionError`."""
+        async with TcpRpcClient(token=find_token()) as rpc:
+            wrong = await equal_states(rpc, self.addresses())
+        assert not wrong, wrong
+
+    async def _replace(self, name: str, limit_s: float) -> None:
+        raise ClusterError(f"{name} runs your own state machine, so it cannot be replaced")
+
+    async def _add_peer(self, gid: int) -> str:
+        raise ClusterError("this group runs your own state machine, so no peer can be added")
+
+    async def _remove_peer(self, name: str) -> None:
+        raise ClusterError(f"{name} runs your own state machine, so it cannot be removed")
+
+    def _need_no_deaths(self) -> None:
+        if deaths := self._local.deaths():
+            raise ClusterError("; ".join(deaths))

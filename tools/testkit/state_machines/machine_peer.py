@@ -1,0 +1,136 @@
+"""A process that runs one peer with somebody's own state machine: `python -m
+shardkv.tools.testkit.state_machines.machine_peer MODULE:CLASS FILE ...`.
+
+Everything else is as in `shardkv serve`, which also has the same options. `shardkv.tools.testkit.state_machines.client` is
+its client.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from shardkv.codes import Code, error
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.peer.host import host
+from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
+from shardkv.peer.replica import Event
+from shardkv.peer.settings import PeerSettings
+from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
+from shardkv.replies import ShardStatus
+from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.tools.legacy.machine import adapted
+from shardkv.tools.serve import main as serve_main
+
+if TYPE_CHECKING:
+    import trio
+
+
+Machine = Callable[[], StateMachine]
+
+
+class HostedMachine(VersionedMachine):
+    """Puts somebody's state machine in the place of ours. It has commands, but no reads, versions or shards."""
+
+    _alarm_checks_time = False
+
+    def __init__(self, machine: StateMachine) -> None:
+        super().__init__()
+        self.machine = machine = adapted(machine)
+        self.tables = machine.tables
+        self.settles_late = getattr(machine, "settles_late", False)  # a machine need not be a subclass
+
+    def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
+        """Its commands have no levels."""
+        return True
+
+    def moves_shards(self, command: bytes) -> bool:
+        """There are no shards."""
+        return False
+
+    def shard_count(self, txn: ReadTxn) -> int:
+        """There are none."""
+        return 0
+
+    def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
+        """See `StateMachine`."""
+        return self.machine.scope(txn, command)
+
+    def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
+        """See `StateMachine`."""
+        return self.machine.apply(txn, command, at, tick)
+
+    def for_client(self, reply: bytes) -> bytes:
+        """The reply as it is: only its machine knows what it means."""
+        return reply
+
+    def settle(self, txn: WriteTxn) -> None:
+        """See `StateMachine`."""
+        self.machine.settle(txn)
+
+    def grows(self, command: bytes) -> bool:
+        """See `StateMachine`."""
+        return self.machine.grows(command)
+
+    def weight(self, command: bytes) -> int:
+        """See `StateMachine`."""
+        return self.machine.weight(command)
+
+    def refuse(self, why: SessionRefusal, tick: int) -> bytes:
+        """See `StateMachine`."""
+        return self.machine.refuse(why, tick)
+
+    def background(self, txn: WriteTxn, budget: int) -> bool:
+        """See `StateMachine`."""
+        return self.machine.background(txn, budget)
+
+    def state_hash(self, txn: ReadTxn) -> bytes:
+        """See `StateMachine`."""
+        return self.machine.state_hash(txn)
+
+    def alarm(self, txn: ReadTxn) -> Alarm | None:
+        """See `StateMachine`."""
+        return self.machine.alarm(txn)
+
+    def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
+        """Refuse reads: a read must be a command, too."""
+        return error(Code.BAD_REQUEST, "a machine of one's own has commands only")
+
+    def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
+        """Return an empty list: there are no shards."""
+        return []
+
+
+def machine_of(name: str) -> Machine:
+    """The class that "module:Class" names. Raises `ImportError` or `AttributeError`."""
+    module, _, attribute = name.partition(":")
+    found: Machine = getattr(import_module(module), attribute)
+    return found
+
+
+def create_machine_peer(spec: PeerSettings, machine: Machine, *, forming: bool = False) -> None:
+    """Create the directory of a peer; see `create_peer`."""
+    create_peer(spec, HostedMachine(machine()), forming=forming)
+
+
+def main(arguments: list[str]) -> int:
+    """Run the program, and return its exit code."""
+    name, *words = arguments
+    machine = machine_of(name)
+
+    async def run(spec: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
+        await run_replicas(
+            lambda **after: RaftReplica(spec, HostedMachine(machine()), on_event, **after),
+            lambda replica: host(replica, stop),
+        )
+
+    def kind(settings: PeerSettings) -> Any:
+        return run, lambda spec: create_machine_peer(spec, machine, forming=True)
+
+    return serve_main(words, kind)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,40 @@
+"""Simulated networks for async programs: those on Trio, asyncio or anyio run here unmodified, from a seed, in virtual time.
+
+Start with these modules, which join the parts:
+
+    world        `World`: makes hosts and runs a test
+    host         `Host`: its programs; crash, restart, pause
+    network      `Network`: cuts between hosts
+    faults       random faults
+    one_call     `check_crashes` without a folder: a sweep of one function
+    report       what a person needs to understand a failure
+    other_tools  time-machine and pyfakefs, which change the same things as a world
+
+Each folder imports only folders below it, also for types. So none of them knows `Host` or `World`.
+
+    sweeps       a crash at each point, with each disk state that it can leave
+    files        programs' files and databases, and the points at which a crash strikes
+    asyncio      hosts with `backend="asyncio"`
+    net          links, TCP, UDP and sockets
+    disk         the model of what a power cut leaves
+    base         tasks, clocks, chance, and how Python's functions are replaced
+
+Inside a folder, `host` is that folder's part of a host: `Ports` in `net`, `HostFiles` in `files`, and elsewhere
+`base.system.System`. A stand-in finds its caller's `System` with `this_host()`, and the other parts through `System.parts`.
+A module registers its stand-ins when it is imported, so `world` must import a new one.
+
+It imports Trio, what Trio itself needs, the standard library, and a few modules of ours for which the same holds
+(in `shardkv.tools.common` and `shardkv.tools.testkit.powercut`). So it could become a package of its own.
+"""
+
+import sys
+
+if sys.platform != "linux":  # it stands in for calls and options that only Linux has
+    raise ImportError(f"shardkv's simulated worlds need Linux, and this system is {sys.platform}")
+
+from shardkv.tools.testkit.world.base.current import HostCrashed as HostCrashed
+from shardkv.tools.testkit.world.base.current import NotSimulated as NotSimulated
+from shardkv.tools.testkit.world.host import Host as Host
+from shardkv.tools.testkit.world.net.links import LinkConditions as LinkConditions
+from shardkv.tools.testkit.world.network import Network as Network
+from shardkv.tools.testkit.world.world import World as World

@@ -1,0 +1,149 @@
+"""Every use of asyncio's private names. The first asyncio host imports this module, which then checks that they exist."""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+import selectors
+from asyncio.selector_events import BaseSelectorEventLoop
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import Context
+from types import SimpleNamespace
+from typing import Any
+
+from shardkv.tools.testkit.world.base.current import NotSimulated
+
+_SKIPPED = SimpleNamespace(_cancelled=True)
+
+
+class _Ready(deque[Any]):
+    """The loop's queue of callbacks. Those that the loop is about to run are moved to `due` instead."""
+
+    def __init__(self, loop: SteppedLoop) -> None:
+        self._loop = loop
+
+    def append(self, handle: Any) -> None:
+        if not self._loop.is_closed():
+            super().append(handle)
+            self._loop.scheduled(handle._callback, handle._context)
+
+    def popleft(self) -> Any:
+        self._loop.due.append(super().popleft())
+        return _SKIPPED
+
+
+class SteppedLoop(BaseSelectorEventLoop):
+    """asyncio's selector loop, with its own transports and timers. Its owner runs the callbacks, one at a time."""
+
+    def __init__(self, selector: selectors.BaseSelector) -> None:
+        super().__init__(selector)
+        self._ready = _Ready(self)
+        self.due: deque[asyncio.Handle] = deque()
+        """The callbacks of this iteration that have not run yet."""
+
+    def _nothing(self) -> None:
+        """No other thread has to wake the loop, so it needs no self-pipe, whose sends would be crash points. And a loop
+        that has ended ignores callbacks: the test may still set an event for which a dead task has waited."""
+
+    _make_self_pipe = _write_to_self = _check_closed = __del__ = _nothing
+
+    def scheduled(self, callback: object, context: Context) -> None:
+        """Called for each callback that becomes ready."""
+
+    def begin_iteration(self: Any) -> None:
+        """Poll the selector, and fill `due`."""
+        self._run_once()
+
+    def abandon(self: Any) -> None:
+        """Close the loop as the end of a process does: without callbacks, and without a `ResourceWarning`."""
+        for transport in list(self._transports.values()):
+            if hasattr(tls := getattr(transport.get_protocol(), "_app_transport", None), "_closed"):
+                vars(tls)["_closed"] = True
+            transport._closing, transport._sock = True, None
+        for callbacks in (self.due, self._ready, self._scheduled):
+            callbacks.clear()
+        self._closed = True
+
+
+def parts_of(handle: Any) -> tuple[object, Context, Callable[[], None]]:
+    """Its callback, its context, and the function that runs it."""
+    return handle._callback, handle._context, handle._run
+
+
+def set_running(loop: asyncio.AbstractEventLoop | None) -> None:
+    """What `asyncio.get_running_loop` returns."""
+    asyncio._set_running_loop(loop)
+
+
+@contextmanager
+def no_running_loop() -> Iterator[None]:
+    """Code in the block finds no loop, as in another thread."""
+    loop = asyncio._get_running_loop()
+    set_running(None)
+    try:
+        yield
+    finally:
+        set_running(loop)
+
+
+@contextmanager
+def as_current(task: asyncio.Task[Any]) -> Iterator[None]:
+    """In the block, `asyncio.current_task` returns this task."""
+    asyncio._enter_task(task.get_loop(), task)
+    try:
+        yield
+    finally:
+        asyncio._leave_task(task.get_loop(), task)
+
+
+def has_unseen_error(task: asyncio.Task[Any]) -> bool:
+    """Whether the task has failed, and nobody has retrieved its exception."""
+    return bool(task._log_traceback)
+
+
+def error_of(task: Any) -> BaseException:
+    """Return the exception of a failed asyncio task. Unlike `Task.exception`, this does not mark the exception as
+    retrieved."""
+    error: BaseException = task._exception
+    return error
+
+
+def settings_of(executor: Any) -> tuple[int, Callable[[], object]]:
+    """Of a `ThreadPoolExecutor`: how many threads it may have, and what a new one calls first."""
+    if executor._shutdown:
+        raise RuntimeError("cannot schedule new futures after shutdown")
+    if hasattr(executor, "_create_worker_context"):  # since Python 3.14
+        return executor._max_workers, executor._create_worker_context().initialize
+    initializer, args = executor._initializer, executor._initargs
+    return executor._max_workers, lambda: initializer and initializer(*args)
+
+
+def check() -> None:
+    """Raise `NotSimulated` if this Python's asyncio is not as this module expects."""
+    try:
+        for owner, names in (
+            (BaseSelectorEventLoop, "_make_self_pipe _write_to_self _check_closed _run_once"),
+            (asyncio, "_get_running_loop _set_running_loop _enter_task _leave_task"),
+            (asyncio.Task, "_log_traceback _exception"),
+        ):
+            for name in names.split():
+                getattr(owner, name)
+        settings_of(ThreadPoolExecutor(1))
+        loop = SteppedLoop(selectors.SelectSelector())
+        parts_of(handle := loop.call_soon(int))
+        loop.begin_iteration()
+        due = list(loop.due)
+        loop.abandon()
+        if due != [handle] or not loop.is_closed():
+            raise AttributeError("its loop does not use _ready and _closed")
+    except AttributeError as error:
+        raise NotSimulated(
+            f"shardkv cannot simulate the asyncio of Python {platform.python_version()} ({error}): "
+            "use an older Python or a newer shardkv"
+        ) from None
+
+
+check()

@@ -1,0 +1,264 @@
+"""The event loop that programs on an asyncio host see. `process` runs it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import warnings
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import Context, copy_context
+from functools import partial
+from math import inf, nextafter
+from typing import Any, NoReturn, TypeVarTuple
+from weakref import WeakKeyDictionary
+
+import sniffio
+import trio
+from outcome import acapture
+
+from shardkv.tools.testkit.world.asyncio import internals
+from shardkv.tools.testkit.world.asyncio.selector import Selector
+from shardkv.tools.testkit.world.asyncio.standins import OWN_LOOP, loops, seeded_hash
+from shardkv.tools.testkit.world.asyncio.threads import Pool, settle
+from shardkv.tools.testkit.world.base.current import HOST, playing, refuse
+from shardkv.tools.testkit.world.base.standins import NO_PROCESSES
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.tasks import hidden
+from shardkv.tools.testkit.world.net.ports import Ports
+
+Args = TypeVarTuple("Args")
+
+THREADS = 32
+"""The size of the default pool. Python's depends on the number of CPUs, and a seed must not."""
+
+
+class _Seeded:
+    """What our tasks and futures add to asyncio's."""
+
+    __hash__ = seeded_hash
+
+    def add_done_callback(self: Any, callback: Any, /, *, context: Context | None = None) -> None:
+        """The loop does not see the first step of an eager task. It learns of the task here, when that waits."""
+        context = copy_context() if context is None else context
+        self.get_loop().note_task(callback, context)
+        asyncio.Future.add_done_callback(self, callback, context=context)
+
+
+class Task(_Seeded, asyncio.Task[Any]):
+    """See `asyncio.Task`."""
+
+
+class Future(_Seeded, asyncio.Future[Any]):
+    """See `asyncio.Future`."""
+
+
+def _refusal(what: str, instead: str) -> Any:
+    def method(*args: object, **options: object) -> NoReturn:
+        __tracebackhide__ = True
+        raise refuse(what, instead)
+
+    return method
+
+
+class Loop(internals.SteppedLoop):
+    """Of one host, from a start to the next crash."""
+
+    def __init__(self, host: System, life: int, threads: trio.Nursery) -> None:
+        self.host, self._threads = host, threads
+        self.rng, self.hashes = (host.simulation.rng(what, host.name, life) for what in ("asyncio", "hashes"))
+        self.selector = Selector(host.part(Ports).net._sockets, self.rng, self._wake)
+        super().__init__(self.selector)
+        self.sleep: trio.CancelScope | None = None
+        """Around the wait for the next callback."""
+        self.has_new_work = False
+        """This is true if the loop has been given a callback or a timer while it was waiting. Otherwise a socket has woken
+        it."""
+        self.pools: WeakKeyDictionary[ThreadPoolExecutor, Pool] = WeakKeyDictionary()
+        self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
+        self.contexts: dict[asyncio.Task[Any], Context] = {}
+        """Of the tasks that have not ended, oldest first. So the garbage collector ends none on another host's turn."""
+        self._failed: WeakKeyDictionary[asyncio.Task[Any], None] = WeakKeyDictionary()
+        self._is_quiet = False
+        self._executor = ThreadPoolExecutor(THREADS)
+        self._ties: tuple[float, dict[float, float]] = -inf, {}
+        """A moment, and for each delay the latest deadline that `call_later` has given out then."""
+        loops[self] = None
+
+    # --- for programs: see `asyncio.AbstractEventLoop` ---------------------------------------------------------------
+
+    run_forever = run_until_complete = stop = _refusal("running or stopping the event loop", OWN_LOOP)
+    subprocess_exec = subprocess_shell = _refusal("a subprocess", NO_PROCESSES)
+    create_unix_connection = create_unix_server = _refusal("a Unix socket", "use TCP or UDP")
+    connect_read_pipe = connect_write_pipe = _refusal("a pipe in asyncio", "use socket.socketpair")
+
+    def is_running(self) -> bool:
+        """Also between two turns of the host."""
+        return not self.is_closed()
+
+    def time(self) -> float:
+        """The host's clock, whoever asks."""
+        return self.host.monotonic_s()
+
+    def add_signal_handler(self, sig: Any, callback: Any, *args: *Args) -> None:
+        """A simulated host gets no signals."""
+
+    def remove_signal_handler(self, sig: Any) -> bool:
+        """There is none."""
+        return False
+
+    def create_future(self) -> asyncio.Future[Any]:
+        """Its hash comes from the seed."""
+        return Future(loop=self)
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """Its hash comes from the seed, unless the program has a task factory."""
+        return super().create_task(coro, **options) if self.get_task_factory() else Task(coro, loop=self, **options)
+
+    def call_later(self, delay: float, callback: Any, *args: *Args, context: Any = None) -> asyncio.TimerHandle:
+        """Timers with equal delays keep their order, as they do where the clock advances between two calls."""
+        if self._ties[0] != self.time():
+            self._ties = self.time(), {}
+        now, latest = self._ties
+        latest[delay] = nextafter(latest[delay], inf) if delay in latest else now + delay
+        return self.call_at(latest[delay], callback, *args, context=context)
+
+    def call_at(self, when: float, callback: Any, *args: *Args, context: Any = None) -> asyncio.TimerHandle:
+        """The test may call it while the loop sleeps."""
+        self.has_new_work = True
+        self._wake()
+        return super().call_at(when, callback, *args, context=context)
+
+    def set_default_executor(self, executor: Any) -> None:
+        """Only its size and its initializer are used."""
+        self._executor = executor
+
+    def run_in_executor(self, executor: Any, func: Any, *args: *Args) -> asyncio.Future[Any]:
+        """Run the function in a simulated thread."""
+        __tracebackhide__ = True
+        if not isinstance(executor := executor or self._executor, ThreadPoolExecutor):
+            raise refuse(f"a {type(executor).__name__}", "use a ThreadPoolExecutor")
+        settings = internals.settings_of(executor)
+        if executor not in self.pools:
+            self.pools[executor] = Pool(*settings, self.start_simulated_thread, self.rng)
+        self.pools[executor].submit(partial(func, *args), future := self.create_future())
+        return future
+
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Wait for its jobs. It takes no new ones."""
+        self._executor.shutdown(wait=False)
+        pool, began_s = self.pools.get(self._executor), self.time()
+        while pool is not None and pool.working:
+            if timeout is not None and self.time() - began_s >= timeout:
+                warnings.warn(f"the executor still has jobs after {timeout} s", RuntimeWarning, stacklevel=2)
+                return
+            await asyncio.sleep(0.01)
+
+    async def shutdown_asyncgens(self) -> None:
+        """Close those that have begun on this loop."""
+        for error in await asyncio.gather(*(each.aclose() for each in list(self.generators)), return_exceptions=True):
+            if isinstance(error, Exception):
+                self.call_exception_handler({"message": "closing an async generator has failed", "exception": error})
+
+    def start_simulated_thread(self, work: Callable[..., Any], *args: Any) -> None:
+        """Start a Trio task that stands for a thread of this process. shardkv's client looks for this method."""
+        if self.host.loop is self:
+            Context().run(self.host.in_context, self._threads.start_soon, work, *args)
+
+    async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
+        """In a task of this loop: await a function of Trio in such a thread."""
+
+        async def thread() -> None:
+            with scope:
+                result = await acapture(work)
+                await trio.lowlevel.checkpoint()
+                settle(future, result)
+
+        future, scope = self.create_future(), trio.CancelScope()
+        self.start_simulated_thread(thread)
+        try:
+            return await future
+        finally:
+            scope.cancel()
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """What asyncio only logs is also in the world's report."""
+        if self._is_quiet or (playing.dying and playing.loop is self):
+            return
+        if (error := context.get("exception")) is not None:
+            self._report(error, context.get("future"))
+        super().call_exception_handler(context)
+
+    # --- for the process ---------------------------------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        if self.sleep is not None:
+            self.sleep.cancel()
+
+    def scheduled(self, callback: object, context: Context) -> None:
+        """See `SteppedLoop`."""
+        self.note_task(callback, context)
+        self.has_new_work = True
+        self._wake()
+
+    def note_task(self, callback: object, context: Context) -> None:
+        """If this callback is a step of a task, remember the task."""
+        if isinstance(task := getattr(callback, "__self__", None), asyncio.Task) and not task.done():
+            self.contexts.setdefault(task, context)
+
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """Those that have not ended, oldest first."""
+        alive = asyncio.all_tasks(self)
+        return [*(task for task in self.contexts if task in alive), *(alive - self.contexts.keys())]
+
+    def run_next(self) -> None:
+        """Run one of the callbacks that are due."""
+        if (handle := self.due.popleft()).cancelled():
+            return
+        callback, context, run = internals.parts_of(handle)
+        if context.get(HOST) is not self.host:  # uvicorn starts tasks in an empty context
+            context.run(HOST.set, self.host)
+        run()
+        if isinstance(task := getattr(callback, "__self__", None), asyncio.Task) and task.done():
+            self.contexts.pop(task, None)
+            if internals.has_unseen_error(task) and not playing.dying:
+                self._failed[task] = None
+                task._failed_s = self.host.simulation.clock.now  # type: ignore[attr-defined]  # its `__del__` needs it
+        if self.host.after_a_step and not playing.dying:
+            for watcher in list(self.host.after_a_step):
+                watcher()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Code in the block finds this loop, and no Trio."""
+        library, hooks = sniffio.thread_local.name, sys.get_asyncgen_hooks()
+        sniffio.thread_local.name, playing.loop = "asyncio", self
+        sys.set_asyncgen_hooks(self.generators.setdefault, self._close_generator)
+        internals.set_running(self)
+        try:
+            with hidden():
+                yield
+        finally:
+            internals.set_running(None)
+            sys.set_asyncgen_hooks(*hooks)
+            sniffio.thread_local.name, playing.loop = library, None
+
+    def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        self.call_soon(lambda: self.create_task(generator.aclose()))
+
+    def report_last_errors(self) -> None:
+        """The process ends. asyncio has not logged the failed tasks to which the program still has a reference."""
+        for task in () if self._is_quiet else list(self._failed):
+            if internals.has_unseen_error(task) and (error := task.exception()) is not None:
+                self._report(error, task)
+        self._is_quiet = True
+
+    def _report(self, error: BaseException, task: object) -> None:
+        self.host.doubts.note_error(error, getattr(task, "_failed_s", self.host.simulation.clock.now))
+
+    def unseen_errors(self) -> list[tuple[BaseException, float]]:
+        """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure. asyncio has
+        not logged them yet."""
+        failed: list[Any] = [task for task in self._failed if internals.has_unseen_error(task)]
+        return [(internals.error_of(task), task._failed_s) for task in failed]

@@ -1,0 +1,189 @@
+"""The process of an asyncio host: how its loop runs, and how it ends.
+
+The host's root task, a Trio task, runs the loop's callbacks and sleeps where the loop would. So pauses, clock speeds, crashes
+and sweeps treat the whole loop as they treat one Trio task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import copy_context
+from math import inf, nextafter
+from typing import Any, TypeVar
+
+import trio
+from outcome import Outcome, acapture
+
+from shardkv.tools.testkit.world.asyncio.internals import as_current
+from shardkv.tools.testkit.world.asyncio.loop import Loop
+from shardkv.tools.testkit.world.base import hangs
+from shardkv.tools.testkit.world.base.current import HostDown, playing
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.tasks import MOST_AWAITS, Unending, as_dead
+
+T = TypeVar("T")
+
+SPINS, SPINS_S = 100, 0.001
+"""So many iterations without a wait take this long. Programs poll with `sleep(0)`, and so does anyio when it cancels."""
+LATE_S = 0.001
+"""The event loop may notice a ready socket this many seconds late, if a timer is due by then."""
+MOST_SPINS = 1_000_000
+"""After so many iterations without a wait, the world is ended."""
+
+
+class Process:
+    """Of one host, from a start to the next crash. `ends_turn` says when the loop must not run its next callback yet."""
+
+    loop: Loop
+
+    def __init__(self, host: System, life: int, ends_turn: Callable[[], bool]) -> None:
+        self._host, self._life, self._ends_turn = host, life, ends_turn
+        self._lateness = host.simulation.rng("lateness", host.name, life)
+        self._scope = trio.CancelScope(shield=True)
+        """When the world ends, the loop and its threads go on until the cancelled tasks have ended."""
+
+    async def live(self, programs: trio.Nursery) -> None:
+        """Run the loop until the host goes down, or the nursery of its programs is cancelled."""
+        programs.start_soon(self._await_the_end)
+        try:
+            with self._scope:
+                async with trio.open_nursery() as threads:
+                    self.loop = self._host.loop = Loop(self._host, self._life, threads)
+                    await self._iterate()
+        finally:
+            if self._host.loop is self.loop:
+                self._host.loop = None
+            self._bury(collect=not playing.dying)  # after a crash, the host does that
+
+    async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """In a Trio task of the host: run a program as a task of the loop."""
+        __tracebackhide__ = True
+        over, results = trio.Event(), list[Outcome[T]]()
+
+        async def main() -> None:
+            results.append(await acapture(program, *args))
+
+        await trio.lowlevel.checkpoint_if_cancelled()
+        task = self.loop.create_task(main())
+        task.add_done_callback(lambda _: over.set())
+        try:
+            await over.wait()
+        except trio.Cancelled:
+            if not self._host.simulation.is_ending:
+                task.cancel()
+            raise
+        task.result()  # another program may have cancelled it before its first step
+        return results.pop().unwrap()
+
+    async def run_or_fail(self, program: Callable[[], Awaitable[object]]) -> None:
+        """Its exception ends the world at once. A nursery would wait for the loop's other tasks, which may never end."""
+        __tracebackhide__ = True
+        try:
+            await self.run(program)
+        except (trio.Cancelled, HostDown):
+            raise
+        except BaseException as error:  # noqa: BLE001  # tidy: the test gets it
+            self._host.simulation.fail(error)
+
+    async def _iterate(self) -> None:
+        loop, spins = self.loop, 0
+        while True:
+            if not loop.due:
+                loop.begin_iteration()
+                spins += 1
+            if not loop.due:
+                spins = 0
+                await self._sleep(loop.selector.timeout_s)
+                continue
+            with loop.running():
+                loop.run_next()
+                while loop.due and not self._must_yield():
+                    loop.run_next()
+            if self._host.pace.busy_until_s > self._host.simulation.clock.now:
+                spins = 0
+            if self._must_yield():
+                await trio.lowlevel.checkpoint()
+            if spins and spins % SPINS == 0 and not loop.due:
+                if spins == MOST_SPINS:
+                    self._host.simulation.fail(hangs.never_waits(self._host))
+                await trio.sleep(SPINS_S * (1000 if spins > MOST_SPINS else 1))
+
+    def _must_yield(self) -> bool:
+        return playing.dying or self._host.power.paused or self._ends_turn()
+
+    async def _sleep(self, timeout_s: float | None) -> None:
+        now = trio.current_time()
+        until = inf if timeout_s is None else max(now + timeout_s, nextafter(now, inf))
+        self.loop.has_new_work = False
+        await self._sleep_until(until)
+        # A real loop takes time to wake up, so a packet and a timer can share an iteration. Only the packet waits for that.
+        left_s = until - trio.current_time()
+        if 0 < left_s < LATE_S and not self.loop.has_new_work and left_s < LATE_S * self._lateness.random():
+            await self._sleep_until(until)
+
+    async def _sleep_until(self, until: float) -> None:
+        try:
+            with trio.CancelScope(deadline=until) as self.loop.sleep:
+                await trio.sleep_forever()
+        finally:
+            self.loop.sleep = None
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    async def _await_the_end(self) -> None:
+        try:
+            await trio.sleep_forever()
+        except trio.Cancelled:
+            self.loop.report_last_errors()
+            if not self.loop.is_closed():
+                for task in (left := self.loop.tasks()):
+                    task.cancel()
+                self.loop.create_task(self._shut_down(left)).add_done_callback(lambda _: self._scope.cancel())
+            raise
+
+    async def _shut_down(self, cancelled: list[asyncio.Task[Any]]) -> None:
+        """As at the end of `asyncio.run`."""
+        await asyncio.gather(*cancelled, return_exceptions=True)
+        await self.loop.shutdown_asyncgens()
+        while any(pool.working for pool in self.loop.pools.values()):
+            await asyncio.sleep(0.01)
+
+    def _bury(self, *, collect: bool) -> None:
+        """Run all `finally` blocks now, while they can change nothing. The garbage collector would run them on any host."""
+        loop = self.loop
+        loop.report_last_errors()
+        with as_dead():
+            with loop.running():
+                self._unwind_tasks()
+                for generator in list(loop.generators):
+                    with suppress(BaseException):  # tidy: however it ended, it is dead
+                        (closing := generator.athrow(HostDown())).send(None)
+                        _unwind(closing)
+            loop.abandon()
+            loop.selector.close()
+            loop.contexts.clear()
+            loop.pools.clear()
+            if collect:
+                gc.collect()
+
+    def _unwind_tasks(self) -> None:
+        ended: set[asyncio.Task[Any]] = set()
+        while left := [task for task in self.loop.tasks() if task not in ended]:  # a `finally` block can start tasks
+            ended.update(left)
+            for task in left:
+                with as_current(task):
+                    if not self.loop.contexts.get(task, copy_context()).run(_unwind, task.get_coro()):
+                        text = f"a task was to end with {self._host.name}, but it catches BaseException and goes on"
+                        self._host.simulation.fail(Unending(text))
+
+
+def _unwind(coroutine: Any) -> bool:
+    """Whatever it awaits raises `HostDown`. Returns whether it has ended."""
+    with suppress(BaseException):  # tidy: however it ended, it is dead
+        for _ in range(MOST_AWAITS):
+            coroutine.throw(HostDown())
+        return False
+    return True

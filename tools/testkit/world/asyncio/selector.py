@@ -1,0 +1,68 @@
+"""What an asyncio loop on a simulated host has in place of `epoll`."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from selectors import EVENT_READ, EVENT_WRITE, SelectorKey, SelectSelector
+from typing import Any
+
+from shardkv.tools.testkit.world.base.current import fail, refuse
+from shardkv.tools.testkit.world.net.sockets import FIRST_FD, Socket
+from shardkv.tools.testkit.world.net.waiting import Waitable
+
+
+class Selector(SelectSelector):
+    """It never waits. It keeps the loop's timeout in `timeout_s`, and calls `wake` when a socket may be ready."""
+
+    def __init__(self, sockets: dict[int, Socket], rng: Random, wake: Callable[[], None]) -> None:
+        super().__init__()
+        self._sockets, self._rng, self._wake = sockets, rng, wake
+        self._watched: dict[int, Waitable] = {}
+        self._candidates: dict[int, None] = {}
+        """Only these descriptors can be ready. So idle connections cost nothing."""
+        self.timeout_s: float | None = None
+
+    def register(self, fileobj: Any, events: int, data: Any = None) -> SelectorKey:
+        """See `selectors`."""
+        key = super().register(fileobj, events, data)
+        if key.fd not in self._sockets:
+            super().unregister(fileobj)
+            if key.fd >= FIRST_FD:
+                fail(errno.EBADF)
+            raise refuse("waiting for a real file or socket in asyncio", "use sockets that the program makes in Python")
+        waits = self._watched[key.fd] = self._sockets[key.fd].waits
+        waits.watchers[key.fd] = events, partial(self._notice, key.fd)
+        self._notice(key.fd)
+        return key
+
+    def unregister(self, fileobj: Any) -> SelectorKey:
+        """See `selectors`."""
+        key = super().unregister(fileobj)
+        self._watched.pop(key.fd).watchers.pop(key.fd, None)
+        self._candidates.pop(key.fd, None)
+        return key
+
+    def _notice(self, fd: int) -> None:
+        self._candidates[fd] = None
+        self._wake()
+
+    def select(self, timeout: float | None = None) -> list[tuple[SelectorKey, int]]:
+        """The sockets that are ready. `epoll` promises no order, so the seed chooses one."""
+        self.timeout_s, ready = timeout, []
+        for fd in list(self._candidates):
+            key, waits = self.get_key(fd), self._watched[fd]
+            events = key.events & (EVENT_READ * waits.readable | EVENT_WRITE * waits.writable)
+            if events and fd in self._sockets:
+                ready.append((key, events))
+            else:
+                del self._candidates[fd]
+        self._rng.shuffle(ready)
+        return ready
+
+    def close(self) -> None:
+        """Stop watching all sockets."""
+        for fd in list(self._watched):
+            self.unregister(fd)

@@ -1,0 +1,128 @@
+"""The thread pools of an asyncio host. Each thread is a Trio task, and each function takes some virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context
+from copy import copy
+from functools import partial
+from heapq import heapreplace
+from random import Random
+from typing import Any
+
+import sniffio
+import trio
+from outcome import Error, Outcome, Value, acapture, capture
+
+from shardkv.tools.testkit.world.asyncio.internals import no_running_loop
+from shardkv.tools.testkit.world.base.current import host_or_none, this_host
+from shardkv.tools.testkit.world.base.system import System
+
+HANDOVER_S = (0.00005, 0.001)
+"""How long it takes until a function begins, and again until the loop has its result. Without that time no packet could
+arrive in between, and races would stay hidden."""
+
+
+class _Once(partial[Any]):
+    """A function that its thread or a waiting `shutdown` runs, whichever comes first. Both get the result."""
+
+    is_running = False
+    result: Outcome[Any] | None = None
+    ends_s = 0.0
+
+    def __call__(self, /, *args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        if self.result is None:
+            host, self.is_running = this_host(), True
+            self.result = capture(super().__call__)
+            self.is_running, self.ends_s = False, host.simulation.clock.now + host.pace.asleep_s
+        return copy(self.result).unwrap()
+
+
+class Pool:
+    """In place of one `ThreadPoolExecutor`. `start` starts a Trio task on the host."""
+
+    def __init__(self, size: int, initializer: Callable[[], object], start: Callable[..., None], rng: Random) -> None:
+        self._size, self._start, self._rng = size, start, rng
+        self._initializer, self._is_new = _Once(initializer), True
+        """It runs only once, because all these threads share their `threading.local`."""
+        self._jobs: deque[tuple[_Once, asyncio.Future[Any]]] = deque()
+        self._taken: dict[_Once, asyncio.Future[Any]] = {}
+        self.working = 0
+
+    def submit(self, function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
+        """Once a thread has taken the function, it runs even if the future is cancelled."""
+        self._jobs.append((_Once(function), future))
+        if self.working < self._size:
+            self.working += 1
+            self._start(self._work)
+
+    def cancel_queued(self) -> None:
+        """Threads that are just starting still get a job each."""
+        for _, future in list(self._jobs)[self.working - len(self._taken) :]:
+            future.cancel()
+
+    def join(self, host: System) -> None:
+        """The caller blocks, and nothing can run beside it. So it does the unfinished jobs, and then their time passes.
+
+        The test itself does not wait, because it cannot block while another host runs. The jobs then go on.
+        """
+        __tracebackhide__ = True
+        jobs = [*self._taken.items(), *((job, future) for job, future in self._jobs if not future.cancelled())]
+        if host_or_none() is not host:
+            if any(job.result is None for job, _ in jobs):
+                host.doubts.was_not_awaited = True
+            return
+        if any(job.is_running for job, _ in jobs):
+            raise RuntimeError("cannot join current thread")
+        pace, now = host.pace, host.simulation.clock.now
+        caller = pace.in_thread, pace.asleep_s, sniffio.thread_local.name
+        free_s = [now] * self.working
+        for job, future in jobs:
+            pace.in_thread, pace.asleep_s, sniffio.thread_local.name = True, free_s[0] - now, None
+            with no_running_loop():
+                Context().run(host.in_context, self._run_now, job, future)
+            pace.in_thread, pace.asleep_s, sniffio.thread_local.name = caller
+            this_host()  # a crash may have struck in the job
+            heapreplace(free_s, max(job.ends_s, now))
+        self._jobs.clear()
+        pace.wait_until(max(free_s, default=now))
+
+    def _run_now(self, job: _Once, future: asyncio.Future[Any]) -> None:
+        if isinstance(result := capture(self._initializer), Value):
+            result = capture(job)
+        future.get_loop().call_soon(settle, future, result)
+
+    async def _work(self) -> None:
+        while self._jobs:
+            if self._jobs[0][1].cancelled():
+                self._jobs.popleft()
+            else:
+                await self._run(*self._jobs.popleft())
+        self.working -= 1
+
+    async def _run(self, job: _Once, future: asyncio.Future[Any]) -> None:
+        __tracebackhide__ = True
+        limiter = trio.CapacityLimiter(1)  # all hosts share Trio's default one
+        is_first, self._is_new = self._is_new, False
+
+        async def work() -> Any:
+            __tracebackhide__ = True
+            if is_first:
+                await trio.to_thread.run_sync(self._initializer, limiter=limiter)
+            await trio.sleep(self._rng.uniform(*HANDOVER_S))
+            return await trio.to_thread.run_sync(job, limiter=limiter)
+
+        self._taken[job] = future
+        result = await acapture(work)
+        await trio.sleep(self._rng.uniform(*HANDOVER_S))
+        del self._taken[job]
+        settle(future, result)
+
+
+def settle(future: asyncio.Future[Any], result: Outcome[Any]) -> None:
+    """Give a future its value or its exception, unless it is cancelled."""
+    if not future.done():
+        future.set_exception(result.error) if isinstance(result, Error) else future.set_result(result.unwrap())

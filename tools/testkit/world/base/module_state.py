@@ -1,0 +1,298 @@
+"""What a host's programs keep in their modules. A real restart would lose it, and a simulated one cannot.
+
+The search begins at a program, and follows the names in its code: to functions, classes, and the variables of modules and
+classes. Libraries are passed through only for the functions that they hold, such as the handlers of a web application. Each
+variable that is found gets a fingerprint when the program starts, and another one when it has ended.
+"""
+
+from __future__ import annotations
+
+import dis
+import gc
+import os
+import sys
+from array import array
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import _lru_cache_wrapper, cache, partial
+from io import BytesIO, StringIO
+from itertools import count, islice
+from pathlib import Path
+from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.world.base.own_code import is_installed, is_tool
+
+MOST_PASSED = 20_000
+"""How many objects are looked at for the functions that they hold."""
+MOST_COMPARED = 100_000
+"""How many objects make a fingerprint. Of the containers beyond that, only the lengths count."""
+SHARED_FROM = 200
+"""The objects of a larger fingerprint count only for the first variable that reaches them. In an ORM, all variables do."""
+ATOMS = frozenset({int, float, complex, bool, str, bytes, type(None)})
+CONTAINERS = (list, tuple, set, frozenset, deque)
+HOLDERS = ("types", "collections", "queue", "argparse", "weakref", "_thread")
+"""The standard modules whose objects hold a program's data in their attributes."""
+
+
+class _Variable(NamedTuple):
+    """Where it is, and its fingerprint at the start."""
+
+    space: Mapping[str, Any]
+    name: str
+    first: int
+    search: int
+    """The number of the search that has found it."""
+
+
+_Shared = dict[int, tuple[int, Any]]
+"""By the id of an object: a number, and the object."""
+
+
+class _Names(NamedTuple):
+    """The names in a function, and in the functions inside of it."""
+
+    variables: set[str]
+    others: set[str]
+    """Of attributes and imported modules."""
+    assigned: set[str]
+
+
+@cache
+def _names(code: CodeType) -> _Names:
+    found = _Names(set(), set(), set())
+    for step in dis.get_instructions(code):
+        if step.opcode in dis.hasname:
+            (found.variables if step.opname.endswith(("_GLOBAL", "D_NAME")) else found.others).add(step.argval)
+            if step.opname in ("STORE_GLOBAL", "STORE_ATTR"):
+                found.assigned.add(step.argval)
+        elif isinstance(step.argval, CodeType):
+            for ours, inner in zip(found, _names(step.argval), strict=True):
+                ours.update(inner)
+    return found
+
+
+def _progress(thing: Any) -> Any:
+    """What tells that a file or database was written which a module opened when it was imported."""
+    packages = {base.__module__.partition(".")[0] for base in type(thing).__mro__}
+    with suppress(Exception):  # tidy: it is closed, and each library has its own error for that
+        if "_io" in packages and isinstance(thing.name, str) and thing.writable() and Path(thing.name).is_file():
+            return os.fstat(thing.fileno()).st_size
+        if "sqlite3" in packages:
+            return thing.total_changes
+        if type(thing).__name__ == "Environment" and hasattr(thing, "reader_check"):  # LMDB's has no module
+            return thing.info()["last_txnid"]
+    return None
+
+
+class ModuleState:
+    """Of one host."""
+
+    def __init__(self) -> None:
+        self._packages: set[str] = set()
+        """Those of the programs. They count as the user's own, even if they are installed."""
+        self._variables: dict[str, _Variable] = {}
+        self._may_appear: dict[frozenset[str], dict[str, tuple[Mapping[str, Any], set[str]]]] = {}
+        """For the attributes that some code assigns: each module and class, with the names that it had then."""
+        self._told: set[str] = set()
+        self.caches: list[Any] = []
+        """The functions with `functools.cache` that the programs may call."""
+        self.is_on = True
+        self.work = 0
+        """How many objects it has looked at."""
+        self._searches = 0
+        self._shared: _Shared = {}
+        self.restart()
+
+    def restart(self) -> None:
+        """Search anew from now on: more modules may have been imported."""
+        self._followed: set[CodeType | type] = set()
+        self._spaces: dict[str, Mapping[str, Any]] = {}
+        self._globals: dict[str, set[str]] = {}
+        """For each module: the names that its own functions use."""
+        self._with_attributes: set[str] = set()
+        """The modules and classes whose variables are also reached as attributes."""
+        self._attributes: set[str] = set()
+        self._assigned: set[str] = set()
+        self._looked_at: set[str] = set()
+
+    def outlived(self) -> list[str]:
+        """The variables that have changed since a program started. Each is named once."""
+        shared: defaultdict[int, _Shared] = defaultdict(dict)
+        changed = {
+            label
+            for label, (space, name, first, search) in self._variables.items()
+            if self._fingerprint(space.get(name), shared[search]) != first
+        }
+        for assigned, spaces in self._may_appear.items():
+            for owner, (space, old) in spaces.items():
+                changed.update(f"{owner}.{name}" for name in (space.keys() - old) & assigned if space[name] is not None)
+        changed -= self._told
+        self._told.update(changed)
+        return sorted(changed)
+
+    def _is_own(self, module: Any) -> bool:
+        file = vars(sys.modules[module]).get("__file__") if module in sys.modules else ""
+        if not isinstance(module, str) or (file is None and module != "__main__") or is_tool(module, file or ""):
+            return False
+        return not is_installed(file or "") or module.partition(".")[0] in self._packages
+
+    # --- the search ------------------------------------------------------------------------------------------------------
+
+    def watch(self, program: partial[Any]) -> Collection[Any]:
+        """This program is about to start. Returns the objects that the search has passed."""
+        if not self.is_on:
+            return ()
+        self._searches += 1
+        handlers = [each for each in (*program.args, *program.keywords.values()) if callable(each)]
+        for each in handlers or [program.func]:  # a function that is given others is a library's `serve`
+            if type(each) in (FunctionType, MethodType):
+                self._packages.add(str(each.__module__).partition(".")[0])
+        held = {id(program): program}
+        waiting: deque[Any] = deque([program])
+        while waiting:
+            for found in self._inside(waiting.popleft()):
+                has_room = len(held) < MOST_PASSED or type(found) is FunctionType
+                if has_room and type(found) not in ATOMS and id(found) not in held:
+                    held[id(found)] = found
+                    waiting.append(found)
+            if not waiting:
+                waiting.extend(self._new_variables(program))
+        assigned = frozenset(name for name in self._assigned & self._attributes if not name.startswith("__"))
+        spaces = self._may_appear.setdefault(assigned, {})
+        for owner in self._with_attributes - spaces.keys():
+            spaces[owner] = self._spaces[owner], set(self._spaces[owner])
+        self.work += len(held)
+        self._shared = {}
+        return held.values()
+
+    def _inside(self, thing: Any) -> Iterable[Any]:
+        kind = type(thing)
+        if kind is _lru_cache_wrapper and self._is_own(getattr(thing, "__module__", None)):
+            self.caches.append(thing)
+        if kind is FunctionType:
+            return self._of_function(thing)
+        if issubclass(kind, type):
+            return self._of_class(thing)
+        if issubclass(kind, ModuleType):
+            if self._is_own(name := vars(thing).get("__name__")):
+                self._spaces.setdefault(name, vars(thing))
+                self._with_attributes.add(name)
+            return ()
+        module = str(kind.__module__)
+        if kind in (FrameType, CodeType) or is_tool(module, "") or module == "logging":
+            return ()
+        return [kind, *gc.get_referents(thing)]
+
+    def _of_function(self, function: FunctionType) -> Iterator[Any]:
+        yield from function.__closure__ or ()
+        code, module = function.__code__, function.__globals__.get("__name__")
+        if code in self._followed or not self._is_own(module):
+            return
+        self._followed.add(code)
+        variables, others, assigned = _names(code)
+        self._globals.setdefault(str(module), set()).update(variables)
+        self._attributes |= others
+        self._assigned |= assigned
+        self._spaces.setdefault(str(module), function.__globals__)
+        yield from (sys.modules[name] for name in sorted(others) if name in sys.modules)  # imports inside of it
+        if "<locals>" not in code.co_qualname:
+            kept = {"defaults": (function.__defaults__, function.__kwdefaults__), "attributes": vars(function)}
+            for name, value in kept.items():
+                self._add(f"the {name} of {module}.{code.co_qualname}", kept, name)
+                yield value
+
+    def _of_class(self, cls: type) -> Iterator[Any]:
+        if cls not in self._followed and self._is_own(cls.__module__):
+            self._followed.add(cls)
+            self._spaces.setdefault(cls.__module__, vars(sys.modules.get(cls.__module__, object)))
+            if "<locals>" not in cls.__qualname__:
+                self._spaces.setdefault(owner := f"{cls.__module__}.{cls.__qualname__}", vars(cls))
+                self._with_attributes.add(owner)
+            yield from (*cls.__bases__, *vars(cls).values())
+
+    def _new_variables(self, program: partial[Any]) -> Iterator[Any]:
+        """The values of the variables that the code so far may mean, and of those that the program was given."""
+        given = [getattr(each, "__self__", each) for each in (program.func, *program.args)]
+        objects = {id(each) for each in given if type(each) not in ATOMS and type(each) not in (list, dict, set)}
+        for owner, space in list(self._spaces.items()):
+            names = {name for name in self._globals.get(owner, ()) if name in space or name in self._assigned}
+            names |= self._attributes.intersection(space) if owner in self._with_attributes else set()
+            for name in sorted(names | {name for name, value in space.items() if id(value) in objects}):
+                label = f"{owner}.{name}"
+                if name.startswith("__"):
+                    continue
+                # A number or a text that this code only reads is a setting, which the test may change.
+                if type(space.get(name)) not in ATOMS or name in self._assigned:
+                    self._add(label, space, name)
+                if label not in self._looked_at:
+                    self._looked_at.add(label)
+                    yield space.get(name)
+
+    def _add(self, label: str, space: Mapping[str, Any], name: str) -> None:
+        if label not in self._variables:
+            first = self._fingerprint(space.get(name), self._shared)
+            self._variables[label] = _Variable(space, name, first, self._searches)
+
+    # --- fingerprints ----------------------------------------------------------------------------------------------------
+
+    def _fingerprint(self, value: Any, shared: _Shared) -> int:
+        marks: list[Any] = []
+        seen: dict[int, Any] = {}
+        compared: _Shared = {}
+        waiting = deque([value])
+        while waiting:
+            thing = waiting.popleft()
+            if type(thing) in ATOMS:
+                marks.append(repr(thing) if type(thing) in (float, complex) else thing)
+            elif id(thing) in shared:
+                marks.append((shared[id(thing)][0],))
+            elif id(thing) not in seen:
+                seen[id(thing)] = thing
+                mark, parts = self._parts(thing)
+                marks.append(mark)
+                before = len(waiting)
+                waiting.extend(islice(parts, max(MOST_COMPARED - len(marks) - before, 0)))
+                if len(waiting) > before:
+                    compared[id(thing)] = len(shared) + len(compared), thing
+        if len(marks) > SHARED_FROM:
+            shared.update(compared)
+        self.work += len(marks)
+        return hash(tuple(marks))
+
+    def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:
+        """What is compared of an object itself, and the objects in it."""
+        kind = type(thing)
+        if issubclass(kind, dict):
+            return dict.__len__(thing), (part for item in dict.items(thing) for part in item)
+        if issubclass(kind, CONTAINERS):
+            return len(thing), thing
+        if kind in (bytearray, array, count):
+            return repr(thing) if kind is count else bytes(thing), ()
+        if kind in (BytesIO, StringIO):
+            return thing.closed or thing.getvalue(), ()
+        if kind is _lru_cache_wrapper:
+            return None, self._cached(thing)
+        if kind is FunctionType and self._is_own(thing.__globals__.get("__name__")):
+            return kind, thing.__closure__ or ()
+        if kind is CellType:
+            return kind, gc.get_referents(thing)
+        if issubclass(kind, type | ModuleType | FunctionType):
+            return kind, ()
+        if self._is_own(kind.__module__) or kind.__module__ in HOLDERS or issubclass(kind, Mapping):
+            if hasattr(thing, "__dict__"):  # CPython makes it when it is first asked for
+                return kind, [vars(thing)]
+            return kind, gc.get_referents(thing)
+        return (id(thing), _progress(thing)), ()
+
+    def _cached(self, function: Any) -> Iterator[Any]:
+        """The results that `functools.cache` holds, if they can change. Numbers and texts would be the same again."""
+        if not self._is_own(getattr(function, "__module__", None)):
+            return
+        parts = [part for part in gc.get_referents(function) if part is not vars(function)]
+        # A cache with a size names its results first, and then its own dictionary. Without a size they are in that.
+        own = next(part for part in reversed(parts) if type(part) is dict)
+        for result in (*own.values(), *(part for part in parts if part is not own)):
+            if issubclass(type(result), list | dict | set | deque | bytearray) or self._is_own(type(result).__module__):
+                yield result

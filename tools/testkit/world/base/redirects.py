@@ -1,0 +1,175 @@
+"""All that a world writes into CPython's objects. Mainly: a function of C code calls one of ours, and stays the same object.
+
+Replacing a name such as `time.monotonic` misses everybody who has the function already: a default argument, a class
+attribute, a `partial`, a compiled module. And replacing a class such as `datetime` breaks all code that looks at types. So
+the function objects themselves are changed, with `ctypes`, and changed back.
+
+CPython calls a built-in function as `code(self, args, kwargs)`. With `PyObject_Call` as the code and our function as `self`,
+that is an ordinary call: exceptions pass, and no code of ours has to be compiled.
+"""
+
+from __future__ import annotations
+
+import builtins
+import ctypes
+import gc
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from ctypes import c_char_p, c_int, c_void_p, py_object
+from types import BuiltinFunctionType, ModuleType
+from typing import Any
+
+from shardkv.tools.testkit.world.base.current import NotSimulated
+
+TAKES_TUPLE_AND_DICT = 0x1 | 0x2
+"""METH_VARARGS and METH_KEYWORDS."""
+ANY_BUFFER = 0x11C
+"""PyBUF_FULL_RO."""
+
+
+class _Definition(ctypes.Structure):
+    """CPython's `PyMethodDef`."""
+
+    _fields_ = (("name", c_char_p), ("code", c_void_p), ("flags", c_int), ("doc", c_char_p))
+
+
+class _Function(ctypes.Structure):
+    """CPython's `PyCFunctionObject`, behind the header that all objects have."""
+
+    _fields_ = tuple((name, c_void_p) for name in ("definition", "owner", "module", "weak", "vectorcall"))
+
+
+def _api(name: str, result: Any, *arguments: Any) -> Any:
+    """A function of CPython. Not the attribute of `pythonapi`, whose types all users of `ctypes` share."""
+    return ctypes.PYFUNCTYPE(result, *arguments)((name, ctypes.pythonapi))
+
+
+_new_function = _api("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_p)
+_keep = _api("Py_IncRef", None, py_object)
+_let_go = _api("Py_DecRef", None, py_object)
+_type_modified = _api("PyType_Modified", None, py_object)
+_get_buffer = _api("PyObject_GetBuffer", c_int, py_object, c_void_p, c_int)
+_release_buffer = _api("PyBuffer_Release", None, c_void_p)
+_CALL = ctypes.cast(_api("PyObject_Call", None), c_void_p).value
+
+_definitions: dict[int, _Definition] = {}
+"""Ours, by the address of the real one. They are kept for ever: another thread may be in a call when a world ends."""
+
+
+def _fields(function: Any) -> _Function:
+    """The inside of a built-in function."""
+    if type(function) is not BuiltinFunctionType:
+        raise NotSimulated(f"a simulated world cannot replace {function!r}: it is no built-in function")
+    return _Function.from_address(id(function) + object.__basicsize__)
+
+
+def _class_field(thing: object) -> c_void_p:
+    """The end of the header that all objects have."""
+    return c_void_p.from_address(id(thing) + object.__basicsize__ - ctypes.sizeof(c_void_p))
+
+
+if not (  # the one check of the layout: without it, nothing is written
+    BuiltinFunctionType.__basicsize__ == object.__basicsize__ + ctypes.sizeof(_Function)
+    and _fields(len).owner == id(builtins)
+    and _Definition.from_address(_fields(len).definition).name == b"len"
+    and _class_field(int).value == id(type)
+):
+    raise NotSimulated("this Python does not let a simulated world replace its built-in functions: use CPython")
+
+
+def copy_of(function: Any) -> Any:
+    """Another object for a built-in function, which goes on doing the real thing."""
+    fields = _fields(function)
+    return _new_function(fields.definition, fields.owner, fields.module)
+
+
+class Redirect:
+    """Inside of `with`, a call of the built-in `function` is a call of `target`."""
+
+    def __init__(self, function: Any, target: Callable[..., Any]) -> None:
+        self._function = function  # its memory must stay
+        self._fields = fields = _fields(function)
+        self._real = fields.definition, fields.owner, fields.vectorcall
+        # A function whose `self` is a module is printed and pickled by its name, as before.
+        self._owner = type("module", (ModuleType,), {"__call__": staticmethod(target)})(function.__module__ or "")
+        if fields.definition not in _definitions:
+            real = _Definition.from_address(fields.definition)
+            _definitions[fields.definition] = _Definition(real.name, _CALL, TAKES_TUPLE_AND_DICT, real.doc)
+        self._ours = ctypes.addressof(_definitions[fields.definition]), id(self._owner), None
+
+    def __enter__(self) -> None:
+        _keep(self._owner)  # the garbage collector counts the function's reference
+        self._write(self._ours)
+
+    def __exit__(self, *args: object) -> None:
+        self._write(self._real)
+        _let_go(self._owner)
+
+    def _write(self, values: tuple[Any, Any, Any]) -> None:
+        fields = self._fields
+        fields.definition, fields.owner, fields.vectorcall = values  # no call in between: no other thread gets a turn
+
+
+def set_in_class(cls: type, name: str, value: Any) -> None:
+    """`setattr` for a class of C code."""
+    (space,) = gc.get_referents(vars(cls))
+    space[name] = value
+    _type_modified(cls)
+
+
+@contextmanager
+def with_metaclass(cls: type, metaclass: type) -> Iterator[None]:
+    """Inside of the block, a class of C code is an instance of this subclass of `type`."""
+    field = _class_field(cls)
+    before, field.value = field.value, id(metaclass)
+    try:
+        yield
+    finally:
+        field.value = before
+
+
+def address_of(buffer: Any) -> int:
+    """Where the bytes of a `memoryview` or the like are. They are not read."""
+    view = (c_void_p * 16)()  # room for a `Py_buffer`, which begins with the address
+    _get_buffer(buffer, view, ANY_BUFFER)
+    address = int(view[0] or 0)
+    _release_buffer(view)
+    return address
+
+
+class BoundMethods:
+    """Finds the objects that were made by expressions like `datetime.now`, and are kept somewhere.
+
+    Looking at all objects takes longer than a small world. So only the young ones are looked at, unless the garbage
+    collector has made any old since the last time.
+    """
+
+    def __init__(self, base: type, names: tuple[str, ...]) -> None:
+        self._base = base
+        self._names = names
+        self._known: list[weakref.ref[Any]] = []
+        self._collections: list[int] = []
+
+    @contextmanager
+    def found(self) -> Iterator[list[Any]]:
+        """All that there are. The block must not make new ones."""
+        # Not `[*a, *b]`: that list is made first, so it would contain itself, and keep all young objects alive.
+        objects = gc.get_objects(0) + gc.get_objects(1) + [known() for known in self._known]
+        if self._collections != _collections():
+            objects = gc.get_objects()
+        methods = {id(each): each for each in objects if type(each) is BuiltinFunctionType and self._is_meant(each)}
+        del objects
+        self._known = [weakref.ref(method) for method in methods.values()]
+        try:
+            yield list(methods.values())
+        finally:
+            self._collections = _collections()
+
+    def _is_meant(self, method: Any) -> bool:
+        owner = method.__self__
+        return issubclass(type(owner), type) and method.__name__ in self._names and issubclass(owner, self._base)
+
+
+def _collections() -> list[int]:
+    return [generation["collections"] for generation in gc.get_stats()[1:]]

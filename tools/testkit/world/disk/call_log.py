@@ -1,0 +1,110 @@
+"""The file calls of a host since its last power cut, and which of them the next one loses. For the report of a sweep."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+
+from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES
+from shardkv.tools.testkit.world.base.own_code import Line
+from shardkv.tools.testkit.world.disk.model import File
+
+MOST_CALLS = 10_000
+SHOWN = 25
+"""The report has so many of the last calls, and before them so many of the lost ones."""
+
+
+@dataclass
+class _Call:
+    number: int
+    text: str
+    line: Line | str | None
+    name_call: int = 0
+    """Its number in `Names`, if it has changed a name."""
+    file: File | None = None
+    """The file that it has changed, until that is synced."""
+    offset: int = 0
+    data: bytes = b""
+    old_size: int | None = None
+    """If it has set the length: the one before."""
+    fate: str = ""
+
+
+class CallLog:
+    """Of one disk."""
+
+    def __init__(self) -> None:
+        self._calls: deque[_Call] = deque(maxlen=MOST_CALLS)
+        self._unsynced: dict[File, list[_Call]] = {}
+        self._count = self.lost = 0
+
+    def add(self, text: str, line: Line | str | None) -> None:
+        """A program makes a call. The next three methods say what it has done."""
+        self._count += 1
+        self._calls.append(_Call(self._count, text, line))
+
+    def named(self, name_call: int) -> None:
+        """It has changed a name."""
+        self._calls[-1].name_call = name_call
+
+    def wrote(self, file: File, offset: int, data: bytes) -> None:
+        """It has written."""
+        call = self._changed(file)
+        call.offset, call.data = offset, data
+        call.text += f" ({len(data)} byte{'s' if len(data) != 1 else ''} at {offset})"
+
+    def resizes(self, file: File, size_bytes: int) -> None:
+        """It is about to set the length."""
+        if size_bytes != file.size_bytes:
+            call = self._changed(file)
+            call.old_size = file.size_bytes
+            call.text += f" (length {file.size_bytes} -> {size_bytes})"
+
+    def _changed(self, file: File) -> _Call:
+        self._unsynced.setdefault(file, []).append(call := self._calls[-1])
+        call.file = file
+        return call
+
+    def synced(self, file: File) -> None:
+        """The changes of this file cannot be lost any more."""
+        for call in self._unsynced.pop(file, ()):
+            call.file, call.data = None, b""
+
+    def judge(self, lost_names: Collection[int], was: Mapping[File, File]) -> None:
+        """Mark the calls that a crash has lost. `was` has the files that it has changed, as they were."""
+        kept: set[tuple[File, int]] = set()
+        for call in reversed(self._calls):
+            call.fate = ""
+            if call.name_call in lost_names:
+                call.fate = "LOST"
+            elif call.file is not None and call.file in was:
+                call.fate = _fate(call, call.file, was[call.file], kept)
+        self.lost = sum(bool(call.fate) for call in self._calls)
+
+    def lines(self) -> list[str]:
+        """For people."""
+        calls = list(self._calls)
+        shown = [call for call in calls[:-SHOWN] if call.fate][-SHOWN:] + calls[-SHOWN:]
+        width, lines, last = max((len(call.text) for call in shown), default=0), [], 0
+        for call in shown:
+            if call.number > last + 1:
+                lines.append(f"      ... {call.number - last - 1} more")
+            lines.append(f"{call.fate:4}  {call.text:{width}}  {call.line or ''}".rstrip())
+            last = call.number
+        return lines
+
+
+def _fate(call: _Call, file: File, was: File, kept: set[tuple[File, int]]) -> str:
+    """`kept` has the sectors in which a later write was kept. That includes the earlier ones."""
+    if call.old_size is not None:
+        is_undone = file.size_bytes == call.old_size and (file.size_bytes != was.size_bytes or (file, 0) not in kept)
+        return "LOST" if is_undone else ""
+    begin, end, there = call.offset, call.offset + len(call.data), []
+    for low, high in pairwise((begin, *range((begin // SECTOR_BYTES + 1) * SECTOR_BYTES, end, SECTOR_BYTES), end)):
+        left, sector = file.read(low, high), (file, low // SECTOR_BYTES)
+        if left == call.data[low - begin : high - begin]:
+            kept.add(sector)
+        there.append((sector in kept and high <= file.size_bytes) or left == was.read(low, high))
+    return "" if all(there) else "TORN" if any(there) else "LOST"

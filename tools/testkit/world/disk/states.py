@@ -1,0 +1,274 @@
+"""Every state that a power cut can leave of a disk, by the rules in `model`. No I/O.
+
+A `DiskState` consists of positions, not of objects or bytes. So the states that one run of a test has listed can be
+produced in its later runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, pairwise, product, zip_longest
+from random import Random
+from typing import NamedTuple
+
+from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, lengths
+from shardkv.tools.testkit.world.disk.model import PAGE_BYTES, TORN_PAGES, Directory, File, Names, Node
+
+MOST_REPEATS = 20_000
+"""The search gives up after so many combinations in a row that give no new state."""
+
+
+class FileState(NamedTuple):
+    """Which of its possible lengths a file has, and which version of each unsynced block. 0 is the durable one."""
+
+    length: int
+    versions: tuple[int, ...]
+
+
+class DiskState(NamedTuple):
+    """Which unsynced calls about names are lost, and what is left of each unsynced file, by its number."""
+
+    lost: frozenset[int]
+    files: dict[int, FileState]
+
+
+class _UnsyncedFile:
+    """The possible lengths of a file, and the versions of its blocks. A block is a sector, or a page if there are many."""
+
+    def __init__(self, file: File) -> None:
+        older, sizes = file.unsynced()
+        self.block_bytes = SECTOR_BYTES if len(older) <= TORN_PAGES else PAGE_BYTES
+        self.exact = self.block_bytes == SECTOR_BYTES and not file.forgot
+        self.pages = {number: [*older[number], file.pages.get(number, b"")] for number in sorted(older)}
+        self.starts = [page * PAGE_BYTES + at for page in self.pages for at in range(0, PAGE_BYTES, self.block_bytes)]
+        self.lengths = sizes[:1]
+        for before, after in pairwise(sizes):
+            new, are_all = lengths(before, after)
+            self.exact &= are_all
+            self.lengths += new
+
+    def _read(self, start: int, version: int, size_bytes: int) -> bytes:
+        page, at = divmod(start, PAGE_BYTES)
+        return self.pages[page][version][at : at + size_bytes].ljust(size_bytes, b"\0")
+
+    def equals(self, start: int, size_bytes: int) -> tuple[int, ...]:
+        """For each version of these bytes, the latest one that is equal to it."""
+        found = [self._read(start, version, size_bytes) for version in range(len(self.pages[start // PAGE_BYTES]))]
+        latest = {data: version for version, data in enumerate(found)}
+        return tuple(latest[data] for data in found)
+
+    def left(self, state: FileState) -> tuple[int, dict[int, bytes]]:
+        """Its length and its unsynced pages."""
+        size_bytes, pages = self.lengths[state.length], dict.fromkeys(self.pages, b"")
+        for start, version in zip(self.starts, state.versions, strict=True):
+            if start < size_bytes:
+                pages[start // PAGE_BYTES] += self._read(start, version, min(self.block_bytes, size_bytes - start))
+        return size_bytes, pages
+
+
+class Unsynced:
+    """What is not durable on a disk at this moment."""
+
+    def __init__(self, names: Names) -> None:
+        self.calls = list(names.pending.values())
+        self.nodes: dict[Node, int] = {names.root: 0}
+        """All that can have a name after a crash, each with a number."""
+        directories = [names.root]
+        for directory in directories:
+            changes = (change for call in directory.pending for change in names.pending[call])
+            for node in (*directory.durable.values(), *(one.node for one in changes if one.directory is directory)):
+                if node is not None and node not in self.nodes:
+                    self.nodes[node] = len(self.nodes)
+                    directories += [node] if isinstance(node, Directory) else []
+        self.files = {one: _UnsyncedFile(one) for one in self.nodes if isinstance(one, File) and not one.is_synced()}
+        self.exact = not names.forgot and all(file.exact for file in self.files.values())
+        """False if there is so much that the model has left states out."""
+
+    def shape(self) -> int:
+        """Equal for two disks if the states of one fit the other."""
+        files = (
+            (self.nodes[node], len(file.lengths), *map(len, file.pages.values())) for node, file in self.files.items()
+        )
+        return hash((len(self.calls), *files))
+
+    def left(self, state: DiskState) -> dict[File, tuple[int, dict[int, bytes]]]:
+        """The length and the unsynced pages of the files that the state names."""
+        chosen = ((node, state.files.get(self.nodes[node])) for node in self.files)
+        return {node: self.files[node].left(left) for node, left in chosen if left is not None}
+
+
+class _FileStates:
+    """The states of one file. It holds none of its bytes: a sweep keeps such an object for each point."""
+
+    def __init__(self, file: _UnsyncedFile) -> None:
+        self._lengths, self._starts, block = file.lengths, file.starts, file.block_bytes
+        self._whole = [file.equals(start, block) for start in file.starts]
+        self._tails = {
+            (size - size % block, size): file.equals(size - size % block, size % block)
+            for size in file.lengths
+            if size % block and size // PAGE_BYTES in file.pages
+        }
+        self.lost = FileState(0, (0,) * len(self._whole))
+        self.kept = FileState(len(file.lengths) - 1, tuple(len(equals) - 1 for equals in self._whole))
+        self.changed = [block for block, equals in enumerate(self._whole) if len(set(equals)) > 1]
+
+    def _visible(self, size: int) -> list[tuple[int, ...]]:
+        """`equals` of each block that begins within this length."""
+        blocks = zip(self._starts, self._whole, strict=True)
+        return [self._tails.get((start, size), equals) for start, equals in blocks if start < size]
+
+    def key(self, state: FileState) -> tuple[int, ...]:
+        """Equal for states with equal bytes."""
+        size = self._lengths[state.length]
+        return size, *(equals[version] for equals, version in zip(self._visible(size), state.versions, strict=False))
+
+    def every(self) -> Iterator[FileState]:
+        """Each once."""
+        for size, length in {size: length for length, size in enumerate(self._lengths)}.items():
+            for versions in product(*(sorted(set(equals), reverse=True) for equals in self._visible(size))):
+                yield FileState(length, versions + self.kept.versions[len(versions) :])
+
+    def but(self, block: int, usual: FileState, other: FileState) -> FileState:
+        """The new length, with one block as in `other`, and the rest as in `usual`."""
+        versions = (*usual.versions[:block], other.versions[block], *usual.versions[block + 1 :])
+        return FileState(self.kept.length, versions)
+
+    def drawn(self, rng: Random) -> FileState:
+        """One by chance."""
+        share, newest = rng.choice((0.0, 0.5, 0.9)), (self.kept.length, *self.kept.versions)
+        length, *versions = (last if rng.random() < share else rng.randint(0, last) for last in newest)
+        return FileState(length, tuple(versions))
+
+
+class DiskStates:
+    """Iterates over the distinct states of a disk. `rng` changes only their order.
+
+    First come all lost and all kept. Then those in which only one thing is lost, or only one is kept. Then all others.
+    """
+
+    def __init__(self, disk: Unsynced, rng: Random) -> None:
+        self.shape, self.exact, self._rng = disk.shape(), disk.exact, rng
+        number = disk.nodes
+        self._files = {number[node]: _FileStates(file) for node, file in disk.files.items()}
+        self._calls = [
+            [(number[where], name, number[node] if node else None) for where, name, node in call if where in number]
+            for call in disk.calls
+        ]
+        self._needs: list[set[int]] = []
+        """For each call, the earlier ones without which it cannot be kept."""
+        latest: dict[tuple[Directory, str], int] = {}
+        for at, call in enumerate(disk.calls):
+            self._needs.append({latest[change[:2]] for change in call if change[:2] in latest})
+            latest.update({change[:2]: at for change in call})
+        self._durable = {
+            number[where]: {
+                name: number[node]
+                for name, node in where.durable.items()
+                if isinstance(node, Directory) or node in disk.files or (where, name) in latest
+            }
+            for where in number
+            if isinstance(where, Directory)
+        }
+        self._lost = DiskState(self._keeping(()), {at: file.lost for at, file in self._files.items()})
+        self._kept = DiskState(self._losing(()), {at: file.kept for at, file in self._files.items()})
+
+    def __iter__(self) -> Iterator[tuple[str, DiskState]]:
+        """Each with its name: lost, kept, state3, state4 and so on."""
+        seen, repeats, number = set(), 0, 2
+        others = (one for state in self._every() for one in (self._drawn(), state))  # a sample has some of each
+        for state in chain((self._lost, self._kept), self._singles(), others):
+            if (key := self._key(state)) not in seen:
+                seen.add(key)
+                name = "lost" if state is self._lost else "kept" if state is self._kept else ""
+                repeats, number = 0, number + (not name)
+                yield name or f"state{number}", state
+            elif (repeats := repeats + 1) == MOST_REPEATS:
+                self.exact = False
+                return
+
+    def _losing(self, calls: Iterable[int]) -> frozenset[int]:
+        """These calls, and those that need them."""
+        lost = set(calls)
+        for at, needs in enumerate(self._needs):
+            if needs & lost:
+                lost.add(at)
+        return frozenset(lost)
+
+    def _keeping(self, calls: Iterable[int]) -> frozenset[int]:
+        """All calls but these, and those that they need."""
+        kept = set(calls)
+        for at in reversed(range(len(self._needs))):
+            if at in kept:
+                kept |= self._needs[at]
+        return frozenset(range(len(self._needs))) - kept
+
+    def _tree(self, lost: frozenset[int]) -> frozenset[tuple[int, str, int]]:
+        """The names that are left, as directory, name and node. Files that no crash changes are left out."""
+        names: dict[int, dict[str, int | None]] = {where: dict(found) for where, found in self._durable.items()}
+        for at, call in enumerate(self._calls):
+            for where, name, node in () if at in lost else call:
+                names[where][name] = node
+        tree = [(0, "", 0)]
+        for _, _, where in tree:
+            tree += [(where, name, node) for name, node in names.pop(where, {}).items() if node is not None]
+        return frozenset(tree)
+
+    def _files_in(self, tree: frozenset[tuple[int, str, int]]) -> list[int]:
+        return sorted({node for _, _, node in tree} & self._files.keys())
+
+    def _key(self, state: DiskState) -> tuple[object, ...]:
+        tree = self._tree(state.lost)
+        return tree, *(self._files[at].key(state.files[at]) for at in self._files_in(tree))
+
+    def _singles(self) -> Iterator[DiskState]:
+        """The kinds take turns, so that the sectors of a large file do not crowd out the names."""
+        lost, kept, files = self._lost, self._kept, self._files
+        calls = range(len(self._calls))[::-1]
+        blocks = [(at, block) for at, file in files.items() for block in file.changed]
+        lengths = [(at, length) for at, file in files.items() for length in range(file.kept.length)]
+        self._rng.shuffle(blocks)
+        self._rng.shuffle(lengths)
+
+        def only_lost(at: int, left: FileState) -> DiskState:
+            return DiskState(kept.lost, {**kept.files, at: left})
+
+        def only_kept(at: int, left: FileState) -> DiskState:
+            naming = (call for call in calls if any(node == at for _, _, node in self._calls[call]))
+            return DiskState(self._keeping(naming), {**lost.files, at: left})
+
+        turns = zip_longest(
+            (only_lost(at, file.lost) for at, file in files.items()),
+            (DiskState(self._losing([call]), kept.files) for call in calls),
+            (only_lost(at, files[at].but(block, files[at].kept, files[at].lost)) for at, block in blocks),
+            (only_lost(at, files[at].kept._replace(length=length)) for at, length in lengths),
+            (only_kept(at, file.kept) for at, file in files.items()),
+            (DiskState(self._keeping([call]), lost.files) for call in calls),
+            (only_kept(at, files[at].but(block, files[at].lost, files[at].kept)) for at, block in blocks),
+        )
+        return (state for turn in turns for state in turn if state is not None)
+
+    def _drawn(self) -> DiskState:
+        some = [at for at in range(len(self._calls)) if self._rng.random() < 2 / (len(self._calls) + 2)]
+        lost = self._rng.choice((self._losing, self._keeping))(some)
+        return DiskState(lost, {at: file.drawn(self._rng) for at, file in self._files.items()})
+
+    def _every(self) -> Iterator[DiskState]:
+        waiting: list[tuple[int, frozenset[int]]] = [(0, frozenset())]
+        while waiting:
+            at, lost = waiting.pop()
+            if at == len(self._calls):
+                yield from (DiskState(lost, files) for files in self._contents(self._files_in(self._tree(lost))))
+                continue
+            can_be_kept = not self._needs[at] & lost
+            if self._calls[at] or not can_be_kept:  # an empty call was in a directory that is gone for good
+                waiting.append((at + 1, lost | {at}))
+            if can_be_kept:
+                waiting.append((at + 1, lost))
+
+    def _contents(self, files: list[int]) -> Iterator[dict[int, FileState]]:
+        """All combinations. `itertools.product` would first list the states of each file, which can be billions."""
+        if len(files) > 1:
+            half = len(files) // 2
+            yield from (one | two for one in self._contents(files[:half]) for two in self._contents(files[half:]))
+        else:
+            yield from ({files[0]: state} for state in self._files[files[0]].every()) if files else [{}]

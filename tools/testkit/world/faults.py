@@ -1,0 +1,415 @@
+"""Random faults. They are drawn before the first one happens: so a fault can be left out, and the others stay as they are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import cycle, islice
+from math import inf
+from random import Random
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import trio
+
+from shardkv.tools.common.cuts import CLIENTS, CUTS, Cut, Hosts
+from shardkv.tools.testkit.world.files.moments import AFTER_A_SEND
+from shardkv.tools.testkit.world.net.breaking import can_break_at_a_packet
+from shardkv.tools.testkit.world.net.tcp import End
+
+if TYPE_CHECKING:
+    from shardkv.tools.testkit.world.host import Host
+    from shardkv.tools.testkit.world.world import World
+
+SHORTEST_S = 0.1
+"""Faults are not made shorter than this when a smaller world is looked for."""
+AT_A_MOMENT = 0.8
+"""The share of crashes and kills that wait for a file call or a send. The others come at any time."""
+TWICE = 0.25
+"""The share of them that strike again while the program starts."""
+SEND_PATIENCE_S = 0.05
+"""How long they wait for that, and for a send of a host without files."""
+DOWN = ("crash", "kill")
+MOST_STRIKES = 8
+"""How often one crash or kill takes a host down, if faults overlap."""
+PATIENCE_S = (0.5, 2.0)
+"""How long each strike waits for its moment. A client may need a second to ask again."""
+RESTART_S = (0.001, 0.02)
+"""How long the host is down each time."""
+STAYS_DOWN = 0.03
+"""How likely it is down for the rest of the fault instead."""
+ALL_AGAIN = 0.8
+"""How likely hosts that have lost their power together do so again, at each strike."""
+PROMISES = (1, 2, 2, 3)
+"""At which send behind a sync a strike comes. Always the first would never let an exchange get far."""
+IN_A_SYNC = ("in fsync", "in fdatasync")
+AT_A_PACKET = 0.3
+"""A random fault that waits for a packet breaks the connection of each packet with this probability."""
+
+Aim = Callable[[str, float], float]
+"""How likely a strike is at a moment, given its name and weight."""
+Happens = Callable[["World", str, Random], Callable[[], None]]
+"""Makes the fault happen to the host, or to all; returns what ends it."""
+
+
+class Fault(NamedTuple):
+    """One fault: its kind, the host that it is about, and when it begins and ends."""
+
+    kind: str
+    host: str
+    begin_s: float
+    end_s: float
+
+
+def _crash(world: World, name: str, rng: Random) -> Callable[[], None]:
+    host = world.net.hosts[name]
+    host.crash()
+    return host.start
+
+
+def _kill(world: World, name: str, rng: Random) -> Callable[[], None]:
+    host = world.net.hosts[name]
+    host.kill()
+    return host.start
+
+
+def _pause(world: World, name: str, rng: Random) -> Callable[[], None]:
+    host = world.net.hosts[name]
+    host.pause()
+    return host.resume
+
+
+def _clock(world: World, name: str, rng: Random) -> Callable[[], None]:
+    host = world.net.hosts[name]
+    host.set_clock(
+        ahead_s=round(rng.choice((-1, 1)) * 10 ** rng.uniform(-1, 5), 3), speed=round(rng.uniform(0.9, 1.1), 3)
+    )
+    return host.set_clock
+
+
+def _change(world: World, what: str, **conditions: Any) -> Callable[[], None]:
+    net = world.net
+    before, net.conditions = net.conditions, replace(net.conditions, **conditions)
+    world.note(f"the network {what}")
+
+    def end() -> None:
+        net.conditions = before
+        world.note("the network is as before")
+
+    return end
+
+
+def _loss(world: World, name: str, rng: Random) -> Callable[[], None]:
+    return _change(world, "loses a tenth of all packets", loss=0.1)
+
+
+def _slow(world: World, name: str, rng: Random) -> Callable[[], None]:
+    longest_s = rng.uniform(0.05, 1.0)
+    return _change(world, f"takes up to {longest_s:.2f} s", latency_s=(0.0, longest_s))
+
+
+def _disk_fault(world: World, name: str, what: str, owner: object, **state: Any) -> Callable[[], None]:
+    vars(owner).update(state)
+    world.note(f"the disk of {name} {what}")
+
+    def end() -> None:
+        vars(owner).update(dict.fromkeys(state))
+        world.note(f"the disk of {name} works again")
+
+    return end
+
+
+def _slow_disk(world: World, name: str, rng: Random) -> Callable[[], None]:
+    return _disk_fault(world, name, "is slow", world.net.hosts[name]._system.pace, slow=True)
+
+
+def _disk_full(world: World, name: str, rng: Random) -> Callable[[], None]:
+    room_bytes = rng.choice((0, int(2 ** rng.uniform(0, 14))))
+    what = f"has only {room_bytes} bytes left" if room_bytes else "is full"
+    return _disk_fault(world, name, what, world.net.hosts[name]._files.disk, room_bytes=room_bytes)
+
+
+def _disk_error(world: World, name: str, rng: Random) -> Callable[[], None]:
+    what = rng.choice(("writes", "syncs", "writes and syncs"))
+    return _disk_fault(world, name, f"fails half of all {what}", world.net.hosts[name]._files.disk, errors=(what, rng))
+
+
+def _cut(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
+    everybody = list(world.net.hosts)
+    group = everybody[1:] if len(everybody) > 3 else everybody  # the test's own host is the first
+    clients = [world.here.name]
+    if cut is CLIENTS and not world.here._ports.has_connected:
+        ports = world.net._ports.values()
+        found = [host.name for host in ports if host.has_connected and not host.has_listened]
+        servers = [host.name for host in ports if host.has_listened]
+        clients, group = (found, servers) if found and servers else (clients, group)
+    links = cut.draw(Hosts(everybody, clients, group, name), rng)
+    return partial(world.net.mend, world.net.cut(links))
+
+
+def _break(kind: str, world: World, name: str, rng: Random) -> Callable[[], None]:
+    """Inject a random fault of this `kind` into the connections of the host `name`, and return the function that ends it.
+
+    The fault either breaks all of the host's connections now, or waits for a packet and breaks only its connection. Short
+    connections would escape the first way, and idle ones the second.
+    """
+    net = world.net
+
+    def at_a_packet(end: End, when: str, is_arriving: bool) -> None:
+        is_chosen = name in (end.host.name, end.far_host.name) and can_break_at_a_packet(end, kind)
+        if is_chosen and rng.random() < AT_A_PACKET:
+            stop_waiting()
+            net._break(end, kind)
+
+    def stop_waiting() -> None:
+        if at_a_packet in net._packet_watchers:
+            net._packet_watchers.remove(at_a_packet)
+
+    if rng.random() < 0.5 or not net._break_all(kind, name):
+        net._packet_watchers.append(at_a_packet)
+    return stop_waiting
+
+
+def _unreachable(world: World, name: str, rng: Random) -> Callable[[], None]:
+    world.net.make_unreachable(name)
+    return partial(world.net._end_unreachable, name)
+
+
+def _dns_error(world: World, name: str, rng: Random) -> Callable[[], None]:
+    world.net.fail_lookups(name)
+    return partial(world.net._end_failing_lookups, name)
+
+
+FAULTS: dict[str, Happens] = {
+    "crash": _crash,
+    "kill": _kill,
+    "pause": _pause,
+    "clock": _clock,
+    "loss": _loss,
+    "slow": _slow,
+    **{name: partial(_cut, cut) for name, cut in CUTS.items()},
+}
+"""All kinds, by name. `docs/reference/faults.md` says what each of them does."""
+USUAL = tuple(FAULTS)
+"""Those that happen unless the test names others. New kinds never join them, or old tests would change."""
+OF_DISKS: dict[str, Happens] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
+FAULTS |= OF_DISKS
+FAULTS |= {kind: partial(_break, kind) for kind in ("reset", "silent-links", "clogged-links")}
+FAULTS |= {"unreachable": _unreachable, "dns-error": _dns_error}
+
+
+def draw(
+    rng: Random,
+    hosts: Sequence[str],
+    begin_s: float,
+    seconds: float,
+    kinds: Sequence[str],
+    every_s: float,
+    lasts_s: float,
+) -> Iterator[Fault]:
+    """One fault after another, for so many seconds. Times are in whole milliseconds, so that people can write them down."""
+    at_s = begin_s
+    while (at_s := round(at_s + max(rng.expovariate(1 / every_s), 0.001), 3)) < begin_s + seconds:
+        end_s = round(min(at_s + rng.expovariate(1 / lasts_s), begin_s + seconds), 3)
+        yield Fault(rng.choice(kinds), rng.choice(hosts), at_s, end_s)
+        at_s = end_s
+
+
+def draw_overlapping(
+    rng: Random,
+    hosts: Sequence[str],
+    begin_s: float,
+    seconds: float,
+    kinds: Sequence[str],
+    every_s: float,
+    lasts_s: float,
+) -> Iterator[Fault]:
+    """Faults that do not wait for each other, and more that strike during each. Crashes with the same beginning are one
+    power cut."""
+    faults: list[Fault] = []
+    downs, at_s, until_s = [kind for kind in DOWN if kind in kinds], begin_s, begin_s + seconds
+
+    def add(kind: str, names: Iterable[str], first_s: float, length_s: float) -> None:
+        last_s = round(min(first_s + length_s, until_s), 3)
+        faults.extend(Fault(kind, name, round(first_s, 3), last_s) for name in names)
+
+    while (at_s := round(at_s + max(rng.expovariate(1 / every_s), 0.001), 3)) < until_s:
+        first_s, length_s = rng.expovariate(1 / lasts_s), rng.expovariate(1 / lasts_s)
+        add(rng.choice(kinds), [rng.choice(hosts)], at_s, first_s)
+        during_s, other = at_s + rng.random() * first_s, rng.choice(kinds)
+        if "crash" in downs and rng.random() < 0.5:
+            add("crash", dict.fromkeys(hosts), during_s, length_s)
+            # In a ring majorities still form, but not all hosts know the same: so it matters what a restart forgets.
+            other = "ring" if "ring" in kinds and rng.random() < 0.75 else other
+        elif downs:
+            add(rng.choice(downs), [rng.choice(hosts)], during_s, length_s)
+        if other not in DOWN:
+            add(other, [rng.choice(hosts)], during_s, length_s)
+    return _one_at_a_time(fault for fault in faults if fault.begin_s < until_s)
+
+
+def _one_at_a_time(faults: Iterable[Fault]) -> Iterator[Fault]:
+    """Of two faults that change the same thing, the first ends before the second begins."""
+    kept: list[Fault] = []
+    next_s: dict[tuple[str, str], float] = {}
+    for fault in sorted(faults, key=lambda fault: fault.begin_s, reverse=True):
+        what = (
+            ("loss", "")
+            if fault.kind in ("loss", "slow")
+            else ("crash" if fault.kind in DOWN else fault.kind, fault.host)
+        )
+        end_s = min(fault.end_s, round(next_s.get(what, inf) - 0.001, 3))
+        if end_s >= fault.begin_s:
+            kept.append(fault._replace(end_s=end_s))
+            next_s[what] = fault.begin_s
+    return reversed(kept)
+
+
+async def inject(world: World, faults: Iterable[Fault], *, overlapping: Sequence[str] = ()) -> None:
+    """Have them happen. All have ended when this returns, also if it is cancelled. `overlapping` has the kinds that the
+    test allows, if its faults overlap."""
+    together: dict[tuple[str, float], list[Host]] = {}
+    async with trio.open_nursery() as nursery:
+        for fault in faults:
+            if overlapping and fault.kind in DOWN:
+                group = together.setdefault((fault.kind, fault.begin_s), [])
+                group.append(world.net.hosts[fault.host])
+                nursery.start_soon(_go_down_often, world, fault, group, overlapping)
+            else:
+                nursery.start_soon(_happen, world, fault)
+
+
+async def _happen(world: World, fault: Fault) -> None:
+    await trio.sleep_until(fault.begin_s)
+    rng = world.rng("fault", fault.kind, fault.begin_s)
+    if FAULTS[fault.kind] in (_crash, _kill):
+        await _go_down(world, fault, rng)
+        return
+    end = FAULTS[fault.kind](world, fault.host, rng)
+    try:
+        await trio.sleep_until(fault.end_s)
+    finally:
+        end()
+
+
+async def _go_down(world: World, fault: Fault, rng: Random) -> None:
+    """A crash or a kill. Mostly it waits for a moment at which it does harm, in the first half of its time. Now and then a
+    host with files starts early and goes down again, for what a program does at its start must be safe, too."""
+    host, length_s = world.net.hosts[fault.host], fault.end_s - fault.begin_s
+    moments, strike = host._moments, partial(FAULTS[fault.kind], world, fault.host, rng)
+    patience_s = length_s / 2 if moments.uses_files else min(length_s / 2, SEND_PATIENCE_S) * moments.has_sent
+    try:
+        await _soon(host, strike, rng, patience_s if rng.random() < AT_A_MOMENT else 0.0)
+        if moments.uses_files and rng.random() < TWICE:
+            await trio.sleep_until(fault.end_s - length_s / 4)
+            host.start()
+            await _soon(host, strike, rng, min(length_s / 8, SEND_PATIENCE_S))
+        await trio.sleep_until(fault.end_s)
+    finally:
+        host.start()
+
+
+async def _go_down_often(world: World, fault: Fault, group: list[Host], kinds: Sequence[str]) -> None:
+    """A crash or a kill among faults that overlap. The host is back before the others have missed it, and goes down again:
+    so what it has forgotten still matters. A kill leaves data that is not synced, and a power cut follows to take it."""
+    await trio.sleep_until(fault.begin_s)
+    host, kind, before = world.net.hosts[fault.host], fault.kind, ""
+    rng = world.rng("fault", kind, fault.begin_s, host.name)
+    turns = cycle([kind, *(other for other in DOWN if other != kind and other in kinds and len(group) == 1)])
+
+    def strike(kind: str, victims: list[Host]) -> None:
+        for victim in sorted(victims, key=lambda victim: victim is host):  # this one last: the call may be its own
+            FAULTS[kind](world, victim.name, rng)
+
+    try:
+        for kind in islice(turns, MOST_STRIKES):
+            act = partial(strike, kind, group if not before or rng.random() < ALL_AGAIN else [host])
+            patience_s = rng.uniform(*PATIENCE_S) if before or len(group) == 1 else rng.random() * SEND_PATIENCE_S
+            await _soon(host, act, rng, min(patience_s, fault.end_s - world.now()), _aim(kind, before, rng))
+            back_s = fault.end_s if rng.random() < STAYS_DOWN else world.now() + rng.uniform(*RESTART_S)
+            await trio.sleep_until(min(back_s, fault.end_s))
+            if back_s >= fault.end_s:
+                break
+            host.start()
+            before = kind
+    finally:
+        group.remove(host)
+        host.start()
+
+
+def _aim(kind: str, before: str, rng: Random) -> Aim | None:
+    """Where a strike does the most harm, if the last one was of the kind `before`. None: at any moment."""
+    if rng.random() >= AT_A_MOMENT:
+        return None
+    if (before, kind) == ("kill", "crash"):  # it tells somebody what it has found
+        return lambda what, weight: what == AFTER_A_SEND
+    if kind == "kill" and rng.random() < 0.75:  # it has written, and not synced
+        return lambda what, weight: 0.5 * (what in IN_A_SYNC)
+    synced, left = False, rng.choice(PROMISES)
+
+    def at_a_promise(what: str, weight: float) -> float:
+        """It has stored something, and says so."""
+        nonlocal synced, left
+        left -= synced and what == AFTER_A_SEND
+        synced = what in IN_A_SYNC or (synced and what != AFTER_A_SEND)
+        return left <= 0
+
+    return at_a_promise
+
+
+async def _soon(
+    host: Host, strike: Callable[[], object], rng: Random, patience_s: float, aim: Aim | None = None
+) -> None:
+    """Strike at one of the host's next moments, or when the patience is over."""
+    if host._running and patience_s > 0:
+        with trio.move_on_after(patience_s):
+            await host._moments.strike_at_one(strike, rng, aim)
+            return
+    strike()
+
+
+# --- the smallest world that fails ---------------------------------------------------------------------------------------
+
+
+class Plan(NamedTuple):
+    """The random faults of a world, instead of those that its seed would draw, and the hosts that it leaves switched off."""
+
+    faults: tuple[Fault, ...]
+    off: tuple[str, ...] = ()
+
+
+def _simpler(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
+    """Plans that are a little simpler, the greatest steps first."""
+    faults, off = plan
+    yield Plan((), off)
+    for kind in sorted({fault.kind for fault in faults}):
+        yield Plan(tuple(fault for fault in faults if fault.kind != kind), off)
+    for host in hosts:
+        if host not in off:
+            yield Plan(tuple(fault for fault in faults if fault.host != host), (*off, host))
+        yield Plan(tuple(fault for fault in faults if fault.host != host), off)
+    for fault in faults:
+        yield Plan(tuple(other for other in faults if other is not fault), off)
+    for fault in faults:
+        half_s = round((fault.end_s - fault.begin_s) / 2, 3)
+        if half_s >= SHORTEST_S:
+            shorter = fault._replace(end_s=round(fault.begin_s + half_s, 3))
+            yield Plan(tuple(shorter if other is fault else other for other in faults), off)
+
+
+def smallest(plan: Plan, hosts: Sequence[str], fails: Callable[[Plan], bool]) -> Plan:
+    """Leave out kinds of faults, hosts and single faults, and make faults shorter, as long as `fails` says that it still
+    fails. `plan` does. No single step makes the result any smaller.
+
+    A host stays on if the test fails without it even when there is no fault: that would be another failure."""
+    known = {plan}
+    while True:
+        for simpler in _simpler(plan, hosts):
+            if simpler not in known:
+                known.add(simpler)
+                is_needed = plan.faults and simpler.off != plan.off and fails(Plan((), simpler.off))
+                if not is_needed and fails(simpler):
+                    plan = simpler
+                    break
+        else:
+            return plan

@@ -1,0 +1,478 @@
+"""Python's calls that open, write and sync files, as programs on simulated hosts see them (`standins` says how).
+
+They do what was asked, and tell the host's `Folder` if the file is there. Before that, each is a moment for a crash, and may
+fail if the disk has a fault. What the test itself does is durable at once, and never fails. Calls that are not replaced here
+or in `name_calls` are noticed at the next crash, because the folder is not what it should be.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import io
+import os
+import stat
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from shardkv.tools.testkit.world.base.current import fail, this_host
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.disk.call_log import CallLog
+from shardkv.tools.testkit.world.disk.model import File, Node
+from shardkv.tools.testkit.world.files.folder import Folder
+from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for, files_or_none
+from shardkv.tools.testkit.world.files.places import (
+    DELETED,
+    Place,
+    note_read,
+    note_scratch,
+    note_written,
+    place_of,
+    real,
+)
+from shardkv.tools.testkit.world.files.wrong_folder import looks_at
+from shardkv.tools.testkit.world.net.socket_calls import write_to_socket
+from shardkv.tools.testkit.world.net.sockets import FIRST_FD
+
+WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+COPY_BYTES = 1 << 20
+"""How much one call copies at the most."""
+FICLONE = getattr(fcntl, "FICLONE", 0x40049409)
+
+Call = Callable[..., Any]
+Write = Callable[[Any], int]
+
+_real_open: Callable[..., int] = real(os.open)
+_real_utime = real(os.utime)
+
+
+def about_to(host: HostFiles, folder: Folder | None, call: str, *paths: str) -> bool:
+    """A call is going to change something. A program of a dead host ends here, and so does one whose host crashes now.
+    Returns whether it is a program's call on its own disk: only those meet faults."""
+    this_host()
+    if folder is None or folder is not host.disk:
+        return False
+    host.moments.file_call(call, *paths)
+    return True
+
+
+def _log(host: HostFiles, folder: Folder | None) -> CallLog | None:
+    """The log whose last call is the one that runs now."""
+    return folder.log if folder is not None and folder is host.disk else None
+
+
+def touch(host: HostFiles, what: int | str) -> None:
+    """A file's time is the host's."""
+    now = host.system.wall_s()
+    _real_utime(what, (now, now))
+
+
+class _Open(NamedTuple):
+    """What a descriptor means."""
+
+    place: Place
+    inode: int
+    flags: int
+
+    @classmethod
+    def of(cls, host: HostFiles, fd: int) -> _Open:
+        """A number that is no descriptor is nowhere: the real call raises the right error then."""
+        try:
+            found, flags = os.fstat(fd), fcntl.fcntl(fd, fcntl.F_GETFL)
+        except OSError:
+            return cls(Place(None, ""), 0, 0)
+        is_data = stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode)
+        place = place_of(host, fd) if is_data and not flags & os.O_PATH else Place(None, "")
+        return cls(place if place.folder or fd > 2 else Place(None, ""), found.st_ino, flags)
+
+    def node(self) -> Node | None:
+        """What it is in the model."""
+        return None if self.place.folder is None else self.place.folder.with_inode(self.inode)
+
+    def file(self) -> File | None:
+        """The same for a file that is going to be changed."""
+        node = self.node()
+        if not isinstance(node, File) or not self.flags & (os.O_WRONLY | os.O_RDWR):
+            return None
+        if node.trusted and self.place.folder is not None and not self.place.path.endswith(DELETED):
+            self.place.folder.distrust(node, self.place.path)
+        return node
+
+
+def _changed(host: HostFiles, fd: int, file: File) -> None:
+    touch(host, fd)
+    if host.disk is None:
+        file.sync()
+
+
+# --- opening -------------------------------------------------------------------------------------------------------------
+
+
+def _os_open(host: HostFiles, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+    __tracebackhide__ = True
+    if not flags & WRITING or flags & os.O_PATH:
+        if host.disk is not None:
+            this_host()
+        looks_at(host, path, dir_fd)
+        fd = _real_open(path, flags, mode, dir_fd=dir_fd)
+        if host.disk is not None:
+            host.handles.opened(fd, found := os.fstat(fd))
+            if stat.S_ISREG(found.st_mode):
+                note_read(host, place_of(host, fd))
+        return fd
+    folder, inside = place_of(host, path, dir_fd)
+    if not flags & (os.O_TRUNC | os.O_EXCL | os.O_WRONLY):
+        looks_at(host, path, dir_fd)
+    own = about_to(host, folder, "open", inside)
+    if folder is not None:
+        folder.look_at(inside)
+        node = folder.at(inside)
+        if own and node is None and flags & os.O_CREAT:
+            folder.take_room(1, 0)
+        if isinstance(node, File) and flags & os.O_TRUNC:
+            folder.distrust(node, inside)
+    fd = _real_open(path, flags, mode, dir_fd=dir_fd)
+    _opened(host, fd, flags)
+    return fd
+
+
+def _opened(host: HostFiles, fd: int, flags: int) -> None:
+    """To write. Perhaps the file is new, or is empty now."""
+    found = os.fstat(fd)
+    if not stat.S_ISREG(found.st_mode):
+        return
+    if host.disk is not None:
+        host.handles.opened(fd, found)
+    folder, path = place = place_of(host, fd)
+    note_scratch(host, place)
+    note_written(host, place)
+    if folder is None:
+        return
+    if not found.st_nlink:
+        if flags & os.O_TMPFILE == os.O_TMPFILE:
+            folder.made_nameless(found.st_ino)
+    elif (node := folder.at(path)) is None:
+        folder.made(path, found)
+        touch(host, fd)
+        named(host, place)
+    elif isinstance(node, File) and flags & os.O_TRUNC:
+        if log := _log(host, folder):
+            log.resizes(node, 0)
+        node.resize(0)
+        _changed(host, fd, node)
+
+
+def named(host: HostFiles, place: Place) -> None:
+    """A name in a host's folder is new, or gone."""
+    assert place.folder is not None
+    touch(host, f"{place.folder.path}/{place.path.rpartition('/')[0]}")
+    if host.disk is None:
+        place.folder.settle(place.path)
+    elif log := _log(host, place.folder):
+        log.named(place.folder._names.count)
+
+
+class _File(io.FileIO):
+    """A file that is open for writing."""
+
+    _open: _Open
+    _host: HostFiles
+    _unreferenced = False
+
+    def _caller(self) -> HostFiles | None:
+        """Who writes. None outside of its world, and if the system's error is due."""
+        host = files_or_none()
+        if host is None or self.closed or host.disks is not self._host.disks:
+            return None
+        return self._host if self._unreferenced else host
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Python closes it because nobody has it any more. That may be on any host, and no exception gets out of it."""
+        self._unreferenced = True
+        super()._dealloc_warn(source)  # type: ignore[misc]
+
+    def write(self, data: Any) -> int:
+        """See `io.FileIO`."""
+        __tracebackhide__ = True
+        if (host := self._caller()) is None:
+            return super().write(data)
+        if host is not self._host:
+            note_written(host, self._open.place)
+        folder, path = self._open.place
+        if self._unreferenced and folder is host.disk:
+            host.moments.no_point("the point before the last write of a file that the program does not close")
+            host.moments.log("write", path)
+        own = not self._unreferenced and about_to(host, folder, "write", path)
+        return _write(host, self.fileno(), self._open, super().write, data, None, own=own)
+
+    def truncate(self, size: int | None = None) -> int:
+        """See `io.FileIO`."""
+        __tracebackhide__ = True
+        if self._caller() is None:
+            return super().truncate(size)
+        size = self.tell() if size is None else size
+        os.ftruncate(self.fileno(), size)
+        return size
+
+
+def _io_open(
+    host: HostFiles,
+    real_open: Call,
+    file: Any,
+    mode: str = "r",
+    buffering: int = -1,
+    encoding: str | None = None,
+    errors: str | None = None,
+    newline: str | None = None,
+    closefd: bool = True,
+    opener: Callable[[str, int], int] | None = None,
+) -> Any:
+    """With Python's own classes around our raw file."""
+    __tracebackhide__ = True
+    is_wrong = "b" in mode and ("t" in mode or (encoding, errors, newline) != (None, None, None))
+    if is_wrong or len(set(mode)) != len(mode) or not set(mode) & set("wax+"):
+        if host.disk is not None and not isinstance(file, int):
+            note_read(host, place_of(host, file))
+        if opener is None:
+            looks_at(host, file)
+        opened: Any = real_open(file, mode, buffering, encoding, errors, newline, closefd, opener)
+    else:
+        if buffering == 0 and "b" not in mode:
+            raise ValueError("can't have unbuffered text I/O")
+        name = file if isinstance(file, int) else os.fspath(file)
+        opener = opener or partial(_os_open, host, mode=0o666)
+        opened = raw = _File(name, mode.replace("b", "").replace("t", ""), closefd, opener)
+        raw._open, raw._host = _Open.of(host, raw.fileno()), host
+        if buffering != 0:
+            buffered = io.BufferedRandom if "+" in mode else io.BufferedWriter
+            opened = buffered(raw, buffering if buffering > 1 else io.DEFAULT_BUFFER_SIZE)
+        if "b" not in mode:
+            opened = io.TextIOWrapper(opened, encoding, errors, newline, line_buffering=buffering == 1)
+            opened.mode = mode
+    if host.disk is not None:
+        host.handles.files[opened] = None
+        if closefd:
+            host.handles.forget(opened.fileno())
+    return opened
+
+
+def _close(host: HostFiles, real_close: Call, fd: int) -> None:
+    """The descriptors of a dead program are closed already, and their numbers may be those of others."""
+    __tracebackhide__ = True
+    this_host()
+    host.handles.forget(fd)
+    real_close(fd)
+
+
+def _dup(host: HostFiles, real_dup: Call, *args: Any, **options: Any) -> int:
+    __tracebackhide__ = True
+    this_host()
+    fd: int = real_dup(*args, **options)
+    if host.disk is not None and fd > 2:
+        host.handles.opened(fd, os.fstat(fd))
+    return fd
+
+
+answers_for(os.open, lambda host, _, *args, **options: _os_open(host, *args, **options))
+answers_for(io.open, _io_open)
+answers_for(os.close, _close)
+answers_for(os.dup, _dup)
+answers_for(os.dup2, _dup)
+
+
+# --- writing -------------------------------------------------------------------------------------------------------------
+
+
+def _write(host: HostFiles, fd: int, opened: _Open, write: Write, data: Any, offset: int | None, *, own: bool) -> int:
+    """Call `write(data)`. Without an `offset` it writes at the descriptor's position."""
+    __tracebackhide__ = True
+    if (file := opened.file()) is None:
+        return write(data)
+    data, folder = memoryview(data).tobytes(), opened.place.folder
+    assert folder is not None
+    if opened.flags & os.O_APPEND:
+        offset = file.size_bytes
+    elif offset is None:
+        offset = os.lseek(fd, 0, os.SEEK_CUR)
+    if own and data:
+        if folder.fails("writes"):
+            fail(errno.EIO)
+        inside = min(max(file.size_bytes - offset, 0), len(data))
+        data = data[: inside + folder.take_room(0 if inside else 1, len(data) - inside)]
+    if size := write(data):
+        file.write(offset, data[:size], synced=bool(opened.flags & os.O_DSYNC))
+        if log := _log(host, folder):
+            log.wrote(file, offset, data[:size])
+        _changed(host, fd, file)
+        if own and opened.flags & os.O_DSYNC:
+            host.system.pace.synced()
+    return size
+
+
+def _write_to(host: HostFiles, fd: int, write: Write, data: Any, offset: int | None = None, flags: int = 0) -> int:
+    __tracebackhide__ = True
+    opened = _Open.of(host, fd)
+    if not opened.place.path:  # a pipe or a terminal
+        return write(data)
+    own = about_to(host, opened.place.folder, "write", opened.place.path)
+    note_written(host, opened.place)
+    return _write(host, fd, opened._replace(flags=opened.flags | flags), write, data, offset, own=own)
+
+
+def _joined(buffers: Iterable[Any]) -> bytes:
+    return b"".join(buffers)
+
+
+def _pwritev(host: HostFiles, call: Call, fd: int, buffers: Any, offset: int, flags: int = 0) -> int:
+    __tracebackhide__ = True
+    synced = os.O_DSYNC if flags & (getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)) else 0
+    appends = os.O_APPEND if flags & getattr(os, "RWF_APPEND", 0) else 0
+    at = None if offset == -1 else offset
+    return _write_to(host, fd, lambda data: call(fd, [data], offset, flags), _joined(buffers), at, synced | appends)
+
+
+def _writev(host: HostFiles, call: Call, fd: int, buffers: Any) -> int:
+    __tracebackhide__ = True
+    if fd >= FIRST_FD:
+        return int(write_to_socket(host.system, fd, _joined(buffers)))
+    return _write_to(host, fd, lambda data: call(fd, [data]), _joined(buffers))
+
+
+answers_for(os.write, lambda host, call, fd, data: _write_to(host, fd, partial(call, fd), data))
+answers_for(os.pwrite, lambda host, call, fd, data, at: _write_to(host, fd, lambda part: call(fd, part, at), data, at))
+answers_for(os.writev, _writev)
+if hasattr(os, "pwritev"):
+    answers_for(os.pwritev, _pwritev)
+
+
+def _resize(host: HostFiles, fd: int, name: str, call: Callable[[], None], needs_bytes: int = 0) -> None:
+    __tracebackhide__ = True
+    opened = _Open.of(host, fd)
+    own, file = about_to(host, opened.place.folder, name, opened.place.path), opened.file()
+    if own and file is not None and opened.place.folder is not None:
+        more = max(needs_bytes - file.size_bytes, 0)
+        opened.place.folder.take_room(more, more)
+    call()
+    note_written(host, opened.place)
+    if file is not None:
+        size_bytes = os.fstat(fd).st_size
+        if log := _log(host, opened.place.folder):
+            log.resizes(file, size_bytes)
+        file.resize(size_bytes)
+        _changed(host, fd, file)
+
+
+def _truncate(host: HostFiles, call: Call, path: Any, length: int) -> None:
+    __tracebackhide__ = True
+    if length < 0:
+        call(path, length)  # which raises the right error
+    fd = path if isinstance(path, int) else os.open(path, os.O_WRONLY)
+    try:
+        os.ftruncate(fd, length)
+    finally:
+        if fd is not path:
+            os.close(fd)
+
+
+answers_for(os.truncate, _truncate)
+answers_for(os.ftruncate, lambda host, call, fd, size: _resize(host, fd, "truncate", partial(call, fd, size)))
+answers_for(
+    os.posix_fallocate,
+    lambda host, call, fd, at, size: _resize(host, fd, "fallocate", partial(call, fd, at, size), at + size),
+)
+
+
+def _copy(host: HostFiles, source: int, target: int, count: int, source_at: int | None, target_at: int | None) -> int:
+    """The kernel would copy past the model. Here it is a read and a write."""
+    __tracebackhide__ = True
+    at = os.lseek(source, 0, os.SEEK_CUR) if source_at is None else source_at
+    if not (data := os.pread(source, min(count, COPY_BYTES), at)):
+        return 0
+    size = os.writev(target, [data]) if target_at is None else os.pwrite(target, data, target_at)
+    if source_at is None:
+        os.lseek(source, at + size, os.SEEK_SET)
+    return size
+
+
+def _copy_range(
+    host: HostFiles,
+    call: Call,
+    src: int,
+    dst: int,
+    count: int,
+    offset_src: int | None = None,
+    offset_dst: int | None = None,
+) -> int:
+    __tracebackhide__ = True
+    return _copy(host, src, dst, count, offset_src, offset_dst)
+
+
+def _ioctl(host: HostFiles, call: Call, fd: Any, request: int, *args: Any) -> Any:
+    """A host's disk cannot share blocks between files, whatever the real one can."""
+    return fail(errno.EOPNOTSUPP) if request == FICLONE else call(fd, request, *args)
+
+
+answers_for(os.sendfile, lambda host, _, out_fd, in_fd, offset, count: _copy(host, in_fd, out_fd, count, offset, None))
+answers_for(fcntl.ioctl, _ioctl)
+if hasattr(os, "copy_file_range"):  # conda's Python has none
+    answers_for(os.copy_file_range, _copy_range)
+
+
+# --- syncing -------------------------------------------------------------------------------------------------------------
+
+
+def _fsync(host: HostFiles, call: Call, fd: Any) -> None:
+    __tracebackhide__ = True
+    opened = _Open.of(host, fd.fileno() if hasattr(fd, "fileno") else fd)
+    folder, node = opened.place.folder, opened.node()
+    own = about_to(host, folder, call.__name__, opened.place.path)
+    if folder is None:
+        if opened.flags & WRITING:
+            note_written(host, opened.place)
+        call(fd)
+        return
+    if own:
+        host.system.pace.synced()
+        if folder.fails("syncs"):
+            if isinstance(node, File):
+                node.fail_to_sync()
+            fail(errno.EIO)
+    folder.sync(node)
+    if own:
+        host.moments.reach(f"after {call.__name__}", 0.5)
+
+
+def _sync(host: HostFiles, call: Call) -> None:
+    __tracebackhide__ = True
+    if about_to(host, host.disk, "sync") and host.disk is not None:
+        host.system.pace.synced()
+        host.disk.sync_all()
+
+
+answers_for(os.fsync, _fsync)
+answers_for(os.fdatasync, _fsync)
+answers_for(os.sync, _sync)
+
+
+# --- the current folder --------------------------------------------------------------------------------------------------
+
+_real_chdir = real(os.chdir)
+
+
+def _chdir(host: HostFiles, call: Call, *args: Any, **options: Any) -> None:
+    __tracebackhide__ = True
+    this_host()
+    call(*args, **options)
+    host.system.current_folder = os.getcwd()  # noqa: PTH109
+
+
+answers_for(os.chdir, _chdir)
+answers_for(os.fchdir, _chdir)
+
+
+def enter(host: System) -> None:
+    """From now on relative paths are those of this host."""
+    with suppress(OSError):
+        _real_chdir(host.current_folder)

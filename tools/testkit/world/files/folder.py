@@ -1,0 +1,416 @@
+"""The files of a simulated host, and what a crash leaves of them.
+
+Each host has a real folder. `file_calls` tells `Folder` what programs do there. When the host crashes, the model says what is
+left (`disk`), and the folder is changed to that. What was written in another way, as by a library in C, is not in the model.
+Then a crash cannot be simulated, and says so. The files of SQLite and LMDB are the exception: they are trusted.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from weakref import WeakValueDictionary
+
+from shardkv.tools.testkit.world.base.current import fail, for_real, refuse
+from shardkv.tools.testkit.world.disk.call_log import CallLog
+from shardkv.tools.testkit.world.disk.model import (
+    A_PART,
+    ALL,
+    LOSSES,
+    PAGE_BYTES,
+    Change,
+    Directory,
+    File,
+    Link,
+    Names,
+    Node,
+)
+from shardkv.tools.testkit.world.disk.states import DiskState, Unsynced
+
+
+class Folder:
+    """A host's folder, and what of it is durable. Paths are relative to it, and lead through no symbolic link."""
+
+    def __init__(self, path: Path, most_versions: int) -> None:
+        path.mkdir()
+        self._most_versions = most_versions
+        self.path = path
+        self.room_bytes: int | None = None
+        """How much files may still grow, while the disk is full."""
+        self.errors: tuple[str, Random] | None = None
+        """While the disk has errors: whether "writes" or "syncs" fail, or both, and what chooses half of them."""
+        self.log: CallLog | None = None
+        """In a sweep: the calls of its programs since the last power cut, if there were any."""
+        self._databases: set[str] = set()
+        """The paths at which databases make and remove files."""
+        self.load()
+
+    def load(self) -> None:
+        """All that is there now is durable."""
+        self._names = Names()
+        self._by_inode: WeakValueDictionary[int, Node] = WeakValueDictionary()
+        self._by_inode[self.path.stat().st_ino] = self._names.root
+        self._nameless: dict[int, File] = {}
+        self._put_there: dict[str, int] = {}
+        """Databases that a program has copied or moved to their place and not synced, each with a hash of its bytes."""
+        with for_real():
+            for path, found in _entries(self.path):
+                if isinstance(node := self.made(path, found, linked=True), File):
+                    node.pages, node.size_bytes = _pages(self.path / path), found.st_size
+        self.sync_all()
+
+    def be_there(self) -> None:
+        """If the test has removed the folder, the host has a new, empty disk."""
+        if not self.path.exists():
+            with for_real():
+                self.path.mkdir()
+            self.load()
+
+    # --- finding -------------------------------------------------------------------------------------------------------
+
+    def at(self, path: str) -> Node | None:
+        """What has this path."""
+        node: Node | None = self._names.root
+        for name in path.split("/") if path else ():
+            node = node.names.get(name) if isinstance(node, Directory) else None
+        return node
+
+    def with_inode(self, inode: int) -> Node | None:
+        """What a descriptor means. It may have no name any more."""
+        return self._by_inode.get(inode)
+
+    def _change(self, path: str, node: Node | None) -> Change:
+        above, _, name = path.rpartition("/")
+        if not isinstance(directory := self.at(above), Directory):  # C code has made it
+            directory = self.made(above, (self.path / above).lstat())
+            self.settle(above)
+        assert isinstance(directory, Directory)
+        return Change(directory, name, node)
+
+    # --- what programs do ----------------------------------------------------------------------------------------------
+
+    def made(self, path: str, found: os.stat_result, *, linked: bool = False) -> Node:
+        """This is new at a path. If it is `linked`, it may be one more name of a file that is known."""
+        node = self._by_inode.get(found.st_ino) if linked else None
+        if stat.S_ISDIR(found.st_mode):
+            node = Directory(mode=stat.S_IMODE(found.st_mode))
+        elif node is None:
+            node = Link(str((self.path / path).readlink())) if stat.S_ISLNK(found.st_mode) else self._new_file()
+        self._nameless.pop(found.st_ino, None)
+        self._by_inode[found.st_ino] = node
+        self._names.change(self._change(path, node))
+        return node
+
+    def made_nameless(self, inode: int) -> None:
+        """A file was opened with O_TMPFILE."""
+        self._by_inode[inode] = self._nameless[inode] = self._new_file()
+
+    def _new_file(self) -> File:
+        return File(most_versions=self._most_versions)
+
+    def before_removal(self, path: str) -> None:
+        """This name is about to go. A crash may bring it back, so what only the real file knows is kept."""
+        if isinstance(node := self.at(path), File):
+            with suppress(OSError):
+                found = os.lstat(f"{self.path}/{path}")
+                node.mode, node.time_s = stat.S_IMODE(found.st_mode), found.st_mtime
+                if found.st_nlink == 1:
+                    self.distrust(node, path)
+
+    def remove(self, path: str) -> None:
+        """A name is gone."""
+        self._put_there.pop(path, None)
+        self._names.change(self._change(path, None))
+
+    def rename(self, old: str, new: str) -> None:
+        """A file or directory has another name. Nothing happens between two names of one file."""
+        if (node := self.at(old)) is None or node is not self.at(new):
+            self._put_there.pop(old, None)
+            self._put_there.pop(new, None)
+            self._names.change(self._change(old, None), self._change(new, node))
+
+    def sync(self, node: Node | None) -> None:
+        """A file's bytes, or a directory's names, are durable."""
+        if isinstance(node, File):
+            node.sync()
+            if self.log is not None:
+                self.log.synced(node)
+        elif isinstance(node, Directory):
+            self._names.sync(node)
+
+    def sync_all(self) -> None:
+        """All is durable."""
+        self._names.sync_all()
+        for _, node in self._names.walk():
+            self.sync(node)
+
+    def settle(self, path: str) -> None:
+        """A name is durable, and the way to it. The names beside them stay as they are."""
+        while path:
+            path, _, name = path.rpartition("/")
+            if isinstance(directory := self.at(path), Directory):
+                self._names.sync(directory, name)
+
+    # --- faults ----------------------------------------------------------------------------------------------------------
+
+    def fails(self, what: str) -> bool:
+        """Whether this write or sync ends with EIO."""
+        return self.errors is not None and what in self.errors[0] and self.errors[1].random() < 0.5
+
+    def take_room(self, least_bytes: int, most_bytes: int) -> int:
+        """How much a file may grow. Raises `OSError` if that is less than the least."""
+        if self.room_bytes is None:
+            return most_bytes
+        if self.room_bytes < least_bytes:
+            fail(errno.ENOSPC)
+        taken = min(most_bytes, self.room_bytes)
+        self.room_bytes -= taken
+        return taken
+
+    # --- databases -------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_databases(self) -> bool:
+        """Whether a database was opened here."""
+        return bool(self._databases)
+
+    def unsynced_folder(self, path: str) -> str:
+        """A folder on the way to a path whose name a crash may lose. Empty if there is none."""
+        for above in list(map(str, Path(path).parents))[:-1]:
+            if (node := self.at(above)) is not None and not self._names.is_synced(*self._change(above, node)[:2]):
+                return above
+        return ""
+
+    def trust(self, paths: list[str]) -> None:
+        """A database keeps its files at these paths, its data in the first one. Opening it syncs nothing: data that a program
+        has put there is at risk until the database writes to it."""
+        self._databases.update(paths)
+        for path in paths:
+            self.look_at(path)
+            if path == paths[0] and self._is_at_risk(path):
+                self._put_there[path] = self._hash(path)
+            else:
+                self._trust(path)
+
+    def _trust(self, path: str) -> None:
+        self._put_there.pop(path, None)
+        if isinstance(node := self.at(path), File):
+            node.trusted, node.pages = True, {}
+            node.sync()
+            self.settle(path)
+
+    def _is_at_risk(self, path: str) -> bool:
+        if not isinstance(node := self.at(path), File) or not (node.trusted or node.size_bytes):
+            return False
+        return not node.is_synced() or not self._names.is_synced(*self._change(path, node)[:2])
+
+    def _hash(self, path: str) -> int:
+        with for_real():
+            return hash(tuple(_pages(self.path / path).items()))
+
+    def distrust(self, file: File, path: str) -> None:
+        """A program is about to change the file of a database itself. What is in it now is durable."""
+        if file.trusted:
+            with for_real():
+                file.trusted, file.pages = False, _pages(self.path / path)
+                file.size_bytes = (self.path / path).stat().st_size
+
+    def look_at(self, where: str) -> None:
+        """Learn which files databases have made or removed at or below a path."""
+        for path in sorted(path for path in self._databases if not where or f"{path}/".startswith(f"{where}/")):
+            node, real = self.at(path), self.path / path
+            if node is None and real.is_file():
+                if isinstance(new := self.made(path, real.stat()), File):
+                    new.trusted = True
+                self.settle(path)
+            elif isinstance(node, File) and not real.exists():
+                self.remove(path)
+                self.settle(path)
+            elif path in self._put_there and isinstance(node, File) and self._hash(path) != self._put_there[path]:
+                self._trust(path)
+
+    # --- a crash ---------------------------------------------------------------------------------------------------------
+
+    def is_synced(self) -> bool:
+        """Whether a crash would lose nothing."""
+        files = (node for _, node in self._names.walk() if isinstance(node, File))
+        return not self._names.pending and all(file.is_synced() for file in files)
+
+    @property
+    def has_one_sided_rename(self) -> bool:
+        """Whether a rename counts as durable although its target folder was not synced."""
+        return bool(self._names.unsynced_targets)
+
+    def unsynced(self) -> Unsynced:
+        """What a crash may lose."""
+        return Unsynced(self._names)
+
+    def before_a_crash(self, host: str, *, swept: bool) -> None:
+        """Raise `NotSimulated` if the folder is not what the model says."""
+        __tracebackhide__ = True
+        self.be_there()
+        with for_real():
+            self.look_at("")
+            unknown = next(self._unknown(dict(self._names.walk())), None)
+        if unknown is not None:
+            instead = "write with `open`" if swept else "use host.kill(), and random faults without 'crash'"
+            raise refuse(
+                f"a crash of {host}, whose files were changed past Python's own calls ({unknown}),",
+                f"nobody knows what io.FileIO, mmap or a library in C has synced; {instead}, or test the program with "
+                "`shardkv powercut`, which sees all writes except those through mmap",
+            )
+
+    def crash(self, rng: Random, loss: str = "", state: DiskState | None = None) -> list[str]:
+        """Of what was not synced, all, nothing or a part is left: as `state` says, or as this one of `LOSSES`, or by chance.
+        Returns what has changed, for people."""
+        before = dict(self._names.walk())
+        self._nameless.clear()
+        of_names, of_bytes = LOSSES.get(loss, ("", "")) if state is None else (ALL, ALL)
+        left = {} if state is None else self.unsynced().left(state)
+        lost_calls = self._names.crash(rng, of_names, () if state is None else state.lost)
+        after = dict(self._names.walk())
+        files = (node for node in (*after.values(), *before.values()) if isinstance(node, File))
+        was = {file: File(dict(file.pages), file.size_bytes) for file in files if not file.is_synced()}
+        if loss and len(was) == 1:
+            of_bytes = of_bytes or A_PART
+        changed = {file: pages for file in was if (pages := file.crash(rng, of_bytes, left.get(file))) is not None}
+        with for_real():
+            self._put_back(before, after, changed)
+        for path in list(self._put_there):
+            self._trust(path)
+        if self.log is not None:
+            self.log.judge(lost_calls, {file: was[file] for file in changed})
+            self.log = None
+        return list(_losses(before, after, {file: was[file].size_bytes for file in changed}))
+
+    def copy_to(self, target: Path) -> None:
+        """Make a copy of the real folder. Holes in files stay holes."""
+        with for_real():
+            target.mkdir()
+            for path, node in self._names.walk():
+                if isinstance(node, File):
+                    found = (self.path / path).stat()
+                    mode = stat.S_IMODE(found.st_mode)
+                    copy = File(_pages(self.path / path), found.st_size, mode=mode, time_s=found.st_mtime)
+                    _make(target / path, copy, None)
+                else:
+                    _make(target / path, node, None)
+
+    def _unknown(self, known: dict[str, Node]) -> Iterator[str]:
+        """How the real folder differs from the model."""
+        real = dict(_entries(self.path))
+        yield from (f"{path} is there" for path in real if path not in known)
+        for path, node in known.items():
+            if path not in real:
+                yield f"{path} is gone"
+            elif isinstance(node, File) and not node.trusted:
+                pages = {number: kept for number, page in node.pages.items() if (kept := page.rstrip(b"\0"))}
+                if real[path].st_size != node.size_bytes or _pages(self.path / path) != pages:
+                    yield f"{path} has other contents"
+
+    def _put_back(self, before: dict[str, Node], after: dict[str, Node], changed: dict[File, list[int]]) -> None:
+        """Change the real folder from one to the other. Files that stay keep their inodes, and so their modes and links."""
+        places: dict[Node, Path] = {node: self.path / path for path, node in before.items() if isinstance(node, File)}
+        for file, pages in changed.items():
+            if file in places:
+                _write(places[file], file, pages)
+        new = {
+            path: node for path, node in after.items() if before.get(path) is not node or _moved(path, before, after)
+        }
+        aside = {node: self.path.parent / f".aside {at}" for at, node in enumerate(new.values()) if node in places}
+        for node, place in aside.items():
+            os.link(places[node], place)
+        for path, node in reversed(before.items()):
+            if path in new or path not in after:
+                (self.path / path).rmdir() if isinstance(node, Directory) else (self.path / path).unlink()
+        sources = dict(aside)
+        for path, node in new.items():
+            _make(self.path / path, node, sources.get(node))
+            sources.setdefault(node, self.path / path)
+            self._by_inode[(self.path / path).lstat().st_ino] = node
+        for place in aside.values():
+            place.unlink()
+
+
+def _moved(path: str, before: dict[str, Node], after: dict[str, Node]) -> bool:
+    """Whether a directory on the way to it is another one now."""
+    return any(before.get(str(above)) is not after.get(str(above)) for above in Path(path).parents)
+
+
+def _losses(before: dict[str, Node], after: dict[str, Node], sizes: dict[File, int]) -> Iterator[str]:
+    """What is not as it was, for people. `sizes` has the files whose bytes have changed, with the lengths that they had."""
+    for path in sorted({*before, *after}):
+        was, now = before.get(path), after.get(path)
+        if now is None:
+            yield f"{path} is gone"
+        elif was is None:
+            yield f"{path} is there"
+        elif was is not now:
+            yield f"{path} is an older one"
+        elif isinstance(now, File) and now in sizes:
+            same = now.size_bytes == sizes[now]
+            yield f"{path} has other contents" if same else f"{path} has {now.size_bytes} of {sizes[now]} bytes"
+
+
+# --- the real folder -----------------------------------------------------------------------------------------------------
+
+
+def _entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
+    """The files, directories and symbolic links below a folder."""
+    for path in sorted(folder.iterdir()):
+        found = path.lstat()
+        if stat.S_IFMT(found.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
+            yield prefix + path.name, found
+        if stat.S_ISDIR(found.st_mode):
+            yield from _entries(path, f"{prefix}{path.name}/")
+
+
+def _pages(path: Path) -> dict[int, bytes]:
+    """A file's pages, without the zeros at their ends. Holes are not read."""
+    pages = {}
+    with path.open("rb", buffering=0) as file:
+        fd, end, size = file.fileno(), 0, path.stat().st_size
+        while end < size:
+            try:
+                begin = os.lseek(fd, end, os.SEEK_DATA)
+            except OSError as error:
+                if error.errno != errno.ENXIO:  # only a hole is left
+                    raise
+                break
+            end = os.lseek(fd, begin, os.SEEK_HOLE)
+            for number in range(begin // PAGE_BYTES, -(-end // PAGE_BYTES)):
+                if page := os.pread(fd, PAGE_BYTES, number * PAGE_BYTES).rstrip(b"\0"):
+                    pages[number] = page
+    return pages
+
+
+def _write(path: Path, file: File, pages: list[int]) -> None:
+    """Give the real file these pages, and the length. Its mode and time stay."""
+    found = path.stat()
+    path.chmod(0o600)
+    with path.open("r+b", buffering=0) as real:
+        for number in pages:
+            os.pwrite(real.fileno(), file.pages[number].ljust(PAGE_BYTES, b"\0"), number * PAGE_BYTES)
+        real.truncate(file.size_bytes)
+    path.chmod(stat.S_IMODE(found.st_mode))
+    os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns))
+
+
+def _make(path: Path, node: Node, source: Path | None) -> None:
+    """A name is back. `source` is another name of the file, if it has one."""
+    if isinstance(node, Link):
+        path.symlink_to(node.target)
+    elif isinstance(node, Directory):
+        path.mkdir(node.mode | 0o700)
+    elif source is not None:
+        os.link(source, path)
+    else:
+        path.touch()
+        _write(path, node, [number for number, page in node.pages.items() if page])
+        path.chmod(node.mode)
+        os.utime(path, (node.time_s, node.time_s))

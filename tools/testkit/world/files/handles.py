@@ -1,0 +1,129 @@
+"""What the programs of a host have open. The system closes all of it when they end, and so releases their locks."""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import shutil
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from shardkv.tools.testkit.world.base.current import for_real
+from shardkv.tools.testkit.world.files.leftovers import close_leftovers
+
+MOST_RESERVED = 32
+"""How many numbers of closed descriptors stay taken. Who has kept one gets an error then, and not the file of another."""
+
+
+class Handles:
+    """Of one host."""
+
+    def __init__(self) -> None:
+        self.files: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        self.databases: WeakKeyDictionary[Any, Callable[[Any], None]] = WeakKeyDictionary()
+        """Each with what closes it, without a commit."""
+        self.log_handlers: list[tuple[logging.Logger, logging.Handler]] = []
+        self.scratch: dict[str, os.stat_result] = {}
+        """The temporary files and directories that they have made outside of the host's folder, and not removed yet."""
+        self._descriptors: dict[int, os.stat_result] = {}
+        self._reserved: dict[int, os.stat_result] = {}
+
+    def opened(self, fd: int, found: os.stat_result) -> None:
+        """A program has a descriptor that no file object owns."""
+        if stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode):
+            self._descriptors[fd] = found
+
+    def forget(self, fd: int) -> None:
+        """It is closed, or a file object owns it now."""
+        self._descriptors.pop(fd, None)
+        self._reserved.pop(fd, None)
+
+    def close_databases(self) -> None:
+        """Without a commit."""
+        for database, close in list(self.databases.items()):
+            close(database)
+        self.databases.clear()
+
+    def remove_scratch(self) -> None:
+        """As a system empties /tmp when it boots."""
+        with for_real():
+            for path, made in self.scratch.items():
+                with suppress(OSError):
+                    if os.path.samestat(os.lstat(path), made):
+                        shutil.rmtree(path) if stat.S_ISDIR(made.st_mode) else Path(path).unlink()
+        self.scratch.clear()
+
+    def drop(self, folder: Path, *, with_leftovers: bool) -> None:
+        """The programs of the host with this folder are killed. What they had not handed to the system is lost. The search
+        for leftovers goes through all objects, so it takes long."""
+        had_databases = bool(self.databases)
+        self.close_databases()
+        with for_real():
+            _release(self.log_handlers, files := list(self.files))
+            for file in files:
+                with suppress(OSError, ValueError):
+                    inner = getattr(file, "buffer", file)
+                    raw = getattr(inner, "raw", inner)
+                    if raw.closefd:
+                        _unlock(raw.fileno())
+                    raw.close()
+            self.files.clear()
+            if had_databases or (with_leftovers and any(folder.glob("*"))):
+                close_leftovers(folder)
+            for fd in _still_open(self._descriptors):
+                _unlock(fd)
+                nothing = os.open(os.devnull, os.O_PATH)
+                self._reserved[fd] = os.fstat(os.dup2(nothing, fd, inheritable=False))
+                os.close(nothing)
+            self._descriptors.clear()
+            _close({fd: self._reserved.pop(fd) for fd in list(self._reserved)[:-MOST_RESERVED]})
+
+    def close(self) -> None:
+        """The world has ended, and the programs with it, in good order."""
+        _release(self.log_handlers, files := list(self.files))
+        for file in files:
+            with suppress(OSError, ValueError):
+                file.close()
+        _close({**self._descriptors, **self._reserved})
+        self._descriptors.clear()
+        self._reserved.clear()
+
+
+def _release(added: list[tuple[logging.Logger, logging.Handler]], files: list[Any]) -> None:
+    """A host's files are about to be closed. Their handlers go if its programs have added them, for the next start adds them
+    again. Others open their file anew when they need it."""
+    ours = {id(file) for file in files}
+    for logger, handler in added:
+        stream = getattr(handler, "stream", None)
+        if id(stream) in ours or (stream is None and isinstance(handler, logging.FileHandler)):  # as in a rotation
+            logger.removeHandler(handler)
+    added.clear()
+    for reference in list(logging._handlerList):  # type: ignore[attr-defined]
+        if isinstance(known := reference(), logging.FileHandler) and id(known.stream) in ours:
+            known.stream = None
+
+
+def _unlock(fd: int) -> None:
+    """Closing is not enough if C code or `mmap` has a copy of the descriptor."""
+    with suppress(OSError):
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def _still_open(descriptors: dict[int, os.stat_result]) -> list[int]:
+    """C code may have closed one, and its number may mean another file by now."""
+    found = []
+    for fd, was in descriptors.items():
+        with suppress(OSError):
+            if os.path.samestat(os.fstat(fd), was):
+                found.append(fd)
+    return found
+
+
+def _close(descriptors: dict[int, os.stat_result]) -> None:
+    for fd in _still_open(descriptors):
+        os.close(fd)

@@ -1,0 +1,97 @@
+"""A host as file calls see it, and what the hosts of a world share."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+from shardkv.tools.testkit.world.base import standins
+from shardkv.tools.testkit.world.base.current import NotSimulated, host_or_none, playing
+from shardkv.tools.testkit.world.base.doubts import Doubt
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.files.folder import Folder
+from shardkv.tools.testkit.world.files.handles import Handles
+from shardkv.tools.testkit.world.files.looks import Looks
+from shardkv.tools.testkit.world.files.moments import Moments
+
+
+class RelativePaths:
+    """Of one run."""
+
+    def __init__(self) -> None:
+        self.of_hosts: dict[str, str] = {}
+        """The top-level names in hosts' folders at or below which programs have changed something, each with its host."""
+        self.of_the_test: set[str] = set()
+        """The whole paths of the real files that the test has written."""
+        self.looks: Looks | None = None
+        """If set, it notes what programs look at in their folders."""
+
+    def changed(self, host: HostFiles, *paths: str) -> None:
+        """A program changes these paths in its folder."""
+        self.of_hosts.update({path.partition("/")[0]: host.name for path in paths if path})
+
+
+class Sweeper(Protocol):
+    """What counts crash points, and chooses one: `sweeps.play.Play`."""
+
+    gaps: set[str]
+    relative_paths: RelativePaths
+    struck: list[Any]
+    owns_last_cut: bool
+
+    def sweeps(self, host: HostFiles) -> bool:
+        """Whether it crashes this host at all."""
+
+    def watches(self, host: HostFiles) -> bool:
+        """Whether the host has points now."""
+
+    def reach(self, host: HostFiles, where: str, what: str = "") -> bool:
+        """Whether the host is to crash at this point."""
+
+
+@dataclass
+class Disks:
+    """Of one world."""
+
+    is_strict: Callable[[], bool]
+    hosts: dict[str, HostFiles] = field(default_factory=dict)
+    folder: str | None = None
+    """Where the hosts' folders are."""
+    sweep: Sweeper | None = None
+
+
+class HostFiles:
+    """Of one host."""
+
+    def __init__(self, system: System, disks: Disks) -> None:
+        self.system, self.disks, self.name, self.doubts = system, disks, system.name, system.doubts
+        self.disk: Folder | None = None
+        """Only the test's own host has none: it uses the real files."""
+        self.handles = Handles()
+        self.moments = Moments(self)
+
+    def warn(self, doubts: Iterable[Doubt]) -> None:
+        """The test may pass although the real program would fail."""
+        __tracebackhide__ = True
+        for text, is_about_memory in doubts:
+            if self.disks.is_strict():
+                error = NotSimulated(text)
+                error._is_doubt, error._is_about_memory = True, is_about_memory
+                if playing.world is self.system.simulation:  # the test may catch it
+                    self.system.simulation.fail(error)
+                raise error
+            if self.disks.sweep is not None:
+                self.disks.sweep.gaps.add("the loss of what its warnings name")
+            warnings.warn(text, stacklevel=3)
+
+
+def files_or_none() -> HostFiles | None:
+    """Those of `host_or_none`."""
+    return None if (host := host_or_none()) is None else host.part(HostFiles)
+
+
+answers_for = partial(standins.answers_for, part=HostFiles)
+stands_for = partial(standins.stands_for, part=HostFiles)

@@ -1,0 +1,20 @@
+"""Handlers of `logging` that write to a host's files. All hosts share the loggers, which outlive a program and its world."""
+
+from __future__ import annotations
+
+import logging
+
+from shardkv.tools.testkit.world.base.standins import replaces
+from shardkv.tools.testkit.world.files.host_files import files_or_none
+
+_real_add = logging.Logger.addHandler
+
+
+def _add_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
+    """`Logger.addHandler` in a world. `Handles` removes the handler when the program ends."""
+    if (host := files_or_none()) is not None and host.disk is not None:
+        host.handles.log_handlers.append((self, hdlr))
+    _real_add(self, hdlr)
+
+
+replaces(logging.Logger, "addHandler", _add_handler)

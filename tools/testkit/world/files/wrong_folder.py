@@ -1,0 +1,60 @@
+"""Notices a swept test that looks for a host's file in its own current folder. Such a check would pass whatever is lost."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from shardkv.tools.testkit.world.disk.model import File
+from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for
+from shardkv.tools.testkit.world.files.places import place_of
+
+
+def looks_at(
+    host: HostFiles, path: Any, folder_fd: int | None = None, *, lists: bool = False, asks: bool = False
+) -> None:
+    """Code on this host is about to read or list this path, or asks whether it exists."""
+    __tracebackhide__ = True
+    if (play := host.disks.sweep) is None:
+        return
+    if (looks := play.relative_paths.looks) is not None and (place := place_of(host, path, folder_fd)).folder:
+        file = place.folder.at(place.path)
+        looks.add(place.path, opens=not (lists or asks), has_contents=isinstance(file, File) and file.size_bytes > 0)
+    elif looks is not None:
+        looks.opens_elsewhere |= not (lists or asks)
+    if host.disk is not None or folder_fd is not None:
+        return
+    name = ""
+    with suppress(TypeError):
+        name = os.path.normpath(os.fsdecode(path))
+    known = play.relative_paths
+    if name == "." and lists:
+        owner = next(iter(known.of_hosts.values()), None)
+    else:
+        owner = known.of_hosts.get(name.partition("/")[0])
+    if owner is None:
+        return
+    if (whole := os.path.realpath(Path(name).absolute())).startswith(f"{host.disks.folder}/"):
+        return
+    play.gaps.add(f"{name!r} of {owner}, where the test reads {name!r} of its own current folder")
+    if name != "." and os.path.lexists(whole) and whole not in known.of_the_test:  # it may hold the expected result
+        return
+    text = (
+        f"the test looks for {name!r} in its own current folder, where the files of {owner} are not: "
+        f"use `host.folder / {name!r}`, or put the check inside `with contextlib.chdir(host.folder):`"
+    )
+    warnings.warn(text, stacklevel=2)  # also in a strict world: it is only a guess at what the test means
+
+
+def _asks(host: HostFiles, call: Callable[..., Any], path: Any, *args: Any, **options: Any) -> Any:
+    __tracebackhide__ = True
+    looks_at(host, path, options.get("dir_fd"), asks=True)
+    return call(path, *args, **options)
+
+
+for _function in (os.stat, os.lstat, os.access, os.readlink):
+    answers_for(_function, _asks)

@@ -1,0 +1,339 @@
+"""A simulated host: its programs, and what can happen to it. It joins a `System`, `HostFiles` and `Ports`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+import trio
+from outcome import Outcome, acapture
+
+from shardkv.tools.testkit.world.base import tasks
+from shardkv.tools.testkit.world.base.current import HOST, HostCrashed, refuse
+from shardkv.tools.testkit.world.base.doubts import Doubts
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.disk.model import SWEPT_VERSIONS, VERSIONS
+from shardkv.tools.testkit.world.files.folder import Folder
+from shardkv.tools.testkit.world.files.host_files import HostFiles
+from shardkv.tools.testkit.world.net.ports import Claim, Ports
+from shardkv.tools.testkit.world.sweeps.late_errors import run_excusing_late_errors
+
+if TYPE_CHECKING:
+    from shardkv.tools.testkit.world.asyncio.process import Process
+    from shardkv.tools.testkit.world.world import World
+
+T = TypeVar("T")
+AsyncFn = Callable[..., Awaitable[Any]]
+
+
+async def _called(program: Callable[..., Any], *args: Any) -> Any:
+    __tracebackhide__ = True
+    result = program(*args)
+    if inspect.isawaitable(result):
+        return await result
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(f"{program!r} returns a generator, whose code would not run on the host")
+    return result
+
+
+class Host:
+    """One machine. Made by `World.host`.
+
+    A program on it is an async function; it sees the host's name, addresses and clocks, and its sockets belong to the host.
+    """
+
+    _has_foreign_code = True
+    """Whether its programs may map files, or write in a `__del__`. Then their end costs a search through all objects."""
+    _has_current_folder = True
+
+    def __init__(self, world: World, name: str, addresses: tuple[str, ...]) -> None:
+        self._world = world
+        self.name = name
+        self.addresses = addresses
+        self._system = System(world._simulation, name, len(world.net.hosts), self)
+        self._system.has_current_folder = self._has_current_folder
+        self._files = self._system.parts[HostFiles] = HostFiles(self._system, world._disks)
+        self._moments = self._files.moments
+        self._ports = self._system.parts[Ports] = Ports(self._system, world.net, addresses, self._moments)
+        self.up = False
+        """It has power: its system answers packets, also while no program runs."""
+        self._running = False
+        self.paused = False
+        self._states: list[tuple[float, str]] = []
+        """What it became when, for people: "up", "killed", "off" or "paused"."""
+        self._programs: list[partial[Awaitable[Any]]] = []
+        self._new_process: type[Process] | None = None
+        self._process: Process | None = None
+        """On an asyncio host that runs: what runs its programs."""
+        self._has_run = False
+        self._recovers = False
+        """The test has cut its power after a program had run. What runs now may be a recovery, which needs no sync."""
+        self._life = 0
+        """How often it has started."""
+        self._nursery: trio.Nursery | None = None
+        self._ready = trio.Event()
+        self._runs: dict[trio.Event, None] = {}
+        """What the callers of `run` wait for."""
+
+    def __repr__(self) -> str:
+        return f"<host {self.name}>"
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    @property
+    def folder(self) -> Path:
+        """Its files, in a real folder. Its programs start there: relative paths are in it."""
+        assert self._files.disk is not None, "the test itself uses the real files"
+        return self._files.disk.path
+
+    def _add_disk(self, path: Path) -> None:
+        """Keep its files there."""
+        self._files.disk = Folder(path, VERSIONS if self._world._sweep is None else SWEPT_VERSIONS)
+        self._system.current_folder = str(path)
+
+    # --- programs ----------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the programs that were given to `World.host` and `add`, and the machine if it is off. Nothing, if they
+        run."""
+        if not self._running:
+            self.up = self._running = True
+            if self._files.disk is not None:
+                self._files.disk.be_there()
+            self._ready = trio.Event()
+            self._becomes("up", "starts")
+            self._life += 1
+            self._system.in_context(self._world._spawn, self._live, self._life, self._ready)
+
+    def _adopt(self, nursery: trio.Nursery) -> None:
+        """This is the host of the test itself, whose tasks Trio keeps without our help. It cannot go down."""
+        self.up = self._running = True
+        self._nursery = nursery
+        self._ready.set()
+
+    def add(self, program: AsyncFn, *args: Any) -> None:
+        """Run a program now and after each start of the host. An exception in it ends the world."""
+        self._programs.append(partial(program, *args))
+        self._system.has_programs = True
+        if self._nursery is not None:
+            self._watch(self._programs[-1])
+            self._system.in_context(self._start_program, self._nursery, self._programs[-1])
+
+    def _start_program(self, nursery: trio.Nursery, program: AsyncFn) -> None:
+        run, play = program, self._world._sweep
+        if play is not None and play.cuts:
+            run = partial(run_excusing_late_errors, play, self.name, program)
+        if self._process is None:
+            nursery.start_soon(run, name=program)
+        else:
+            nursery.start_soon(self._process.run_or_fail, run)
+
+    def _watch(self, program: partial[Any]) -> None:
+        self._has_run = True
+        if self._files.disk is not None:
+            self._system.doubts.modules.watch(program)
+
+    @overload
+    async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T: ...
+
+    @overload
+    async def run(self, program: Callable[..., T], *args: Any) -> T: ...
+
+    async def run(self, program: Callable[..., Awaitable[T] | T], *args: Any) -> T:
+        """Run a function once, to its end, whether it is async or not; return what it returns and raise what it raises.
+        Raises `HostCrashed` if the host goes down before that."""
+        __tracebackhide__ = True
+        result: Outcome[T] | None = None
+        scope, over = trio.CancelScope(), trio.Event()
+
+        async def to_its_end() -> None:
+            nonlocal result
+            try:
+                with scope:
+                    call = _called if self._process is None else partial(self._process.run, _called)
+                    result = await acapture(call, program, *args)
+                if self._system.pace.busy_until_s > self._world.now():  # its last sync takes time, too
+                    await trio.lowlevel.cancel_shielded_checkpoint()
+            finally:
+                over.set()
+
+        await self._ready.wait()
+        life = self._nursery
+        if life is None:
+            raise HostCrashed(f"{self.name} is down")
+        self._watch(partial(program, *args))
+        changes, syncs = self._moments.changes, self._system.pace.syncs
+        self._system.in_context(life.start_soon, to_its_end)
+        self._runs[over] = None
+        try:
+            await over.wait()
+        finally:
+            del self._runs[over]
+            scope.cancel()
+        if self._nursery is not life:
+            raise HostCrashed(f"{self.name} went down while it ran {getattr(program, '__qualname__', program)}")
+        if result is None:  # the world ends
+            await trio.sleep_forever()
+        assert result is not None
+        value = result.unwrap()
+        is_unsynced = self._moments.changes > changes and self._system.pace.syncs == syncs
+        if is_unsynced and not self._recovers and HOST.get(None) is not self._system:
+            self._moments.returns_without_a_sync()
+        return value
+
+    def unhandled_errors(self) -> list[str]:
+        """Return a line for each class and place of the exceptions that were raised so far in asyncio callbacks, and in
+        tasks that nobody has awaited. asyncio only logs them, so they fail no test by themselves. A Trio host has none,
+        because there they end the world."""
+        errors, loop = Doubts(unhandled=dict(self._system.doubts.unhandled)), self._system.loop
+        for error, at_s in loop.unseen_errors() if loop is not None else ():
+            errors.note_error(error, at_s)
+        return list(errors.report(self.name))
+
+    async def _live(self, life: int, ready: trio.Event) -> None:
+        """The root of all tasks of the host, from a start to the next crash."""
+        if life != self._life or not self._running:
+            ready.set()  # it was down again before this task had its first turn
+            return
+        self._system.root = trio.lowlevel.current_task()
+        if self.paused:
+            tasks.hold(self._system.root)
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            if self._new_process is not None:
+                self._process = self._new_process(self._system, life, self._moments.ends_turn)
+            self._system.doubts.modules.restart()
+            for program in self._programs:
+                self._watch(program)
+                self._start_program(nursery, program)
+            ready.set()
+            try:
+                await (trio.sleep_forever() if self._process is None else self._process.live(nursery))
+            finally:
+                if self._nursery is nursery:
+                    self._process = None
+
+    # --- what can happen to it ---------------------------------------------------------------------------------------
+
+    def _becomes(self, state: str, text: str) -> None:
+        self._states.append((self._world.now(), state))
+        self._world.note(f"{self.name} {text}")
+
+    def kill(self) -> None:
+        """Kill its processes, as `kill -9` does: they end at once. The system closes their connections and refuses new ones,
+        so the other sides soon know."""
+        __tracebackhide__ = True
+        if self._running:
+            self._check_it_can_end()
+            self._becomes("killed", f"is killed{self._moments.where}")
+            claims = self._end()
+            self._ports.close(claims)
+            self._files.warn(self._system.doubts.at_kill(self.name))
+
+    def crash(self) -> None:
+        """Cut its power: its processes end at once. Other hosts hear nothing. Only when it is up again, it answers packets
+        for the old connections with a reset. What was not synced to its disk is there, or not, or in part."""
+        __tracebackhide__ = True
+        if self.up:
+            self._check_it_can_end()
+            self._recovers |= self._has_run and not self._moments.where
+            self._moments.before_a_crash()
+            self._becomes("off", f"crashes{self._moments.where}")
+            claims = self._end()
+            self._ports.vanish(claims, sent_arrives=bool(self._moments.where))
+            self.up = False
+            self._lose_files()
+            self._files.warn(self._system.doubts.at_crash(self.name))
+
+    def _check_it_can_end(self) -> None:
+        __tracebackhide__ = True
+        if self._moments.callbacks:
+            raise refuse(
+                f"the end of {self.name} inside of a callback of SQLite", "end it before or after the statement"
+            )
+
+    def _lose_files(self) -> None:
+        __tracebackhide__ = True
+        assert self._files.disk is not None
+        play = self._world._sweep
+        self._files.handles.remove_scratch()
+        self._files.disk.before_a_crash(self.name, swept=play is not None)
+        if play is not None and play.sweeps(self._files):
+            lost = play.lose_files(self._files, self._files.disk, self._life)
+        else:
+            lost = self._files.disk.crash(self._world.rng("disk", self.name, self._life, self._world.now()))
+        if lost:
+            call, line = self._moments.last_call
+            if line is not None and " at " not in self._moments.where:  # tidy: only so that a report has one line less
+                self._world.note(f"the last file call of {self.name} was {call}, at {line}")
+            self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
+
+    def _end(self) -> list[Claim]:
+        """End its programs. Returns the ports that they had."""
+        assert self is not self._world.here, "the host of the test itself cannot go down"
+        self._running = self.paused = False
+        claims = self._ports.release_all()
+        self._end_tasks(self._world._spawn)
+        self._moments.end()
+        self._system.pace.end()
+        self._files.handles.drop(self.folder, with_leftovers=self._has_foreign_code)
+        self._system.current_folder = str(self.folder)
+        self._world._clock.at_host = None
+        return claims
+
+    def _end_tasks(self, start: Callable[..., None]) -> None:
+        """End its tasks. `start` starts the task that does it."""
+        root = self._system.root
+        self._system.root = self._system.loop = self._nursery = self._process = None
+        if root is not None:
+            remains = list(self._system.generators)
+            self._system.generators.clear()
+            tasks.seize(root, remains)
+            self._system.in_context(start, self._bury, root, remains, list(self._runs))
+
+    async def _bury(self, root: trio.lowlevel.Task, remains: list[object], runs: list[trio.Event]) -> None:
+        await tasks.end(root, remains, self._system.on_asyncio or (self._has_foreign_code and self._moments.uses_files))
+        for over in runs:  # a program that never had a turn has not said it
+            over.set()
+
+    def restart(self) -> None:
+        """Kill its processes and start its programs again."""
+        self.kill()
+        self.start()
+
+    def pause(self) -> None:
+        """Stop its processes, as SIGSTOP does. The system still accepts connections and data for them."""
+        assert self is not self._world.here, "the host of the test itself cannot be paused"
+        if self._running and not self.paused:
+            self._becomes("paused", "is paused")
+            self.paused = True
+            if self._system.root is not None:
+                tasks.hold(self._system.root)
+
+    def resume(self) -> None:
+        """Let its processes continue."""
+        if self.paused:
+            self._becomes("up", "continues")
+            self.paused = False
+            if self._system.root is not None:
+                tasks.release(self._system.root)
+
+    # --- clocks --------------------------------------------------------------------------------------------------------
+
+    def set_clock(self, *, ahead_s: float = 0.0, speed: float = 1.0) -> None:
+        """Set its wall clock to the right time plus `ahead_s`, which may be negative. From now on all its clocks run at this
+        speed, timeouts too: with 1.1, ten seconds last only nine."""
+        now = self._world._clock.now
+        if speed != 1.0 or self._system.speed is not None:
+            from shardkv.tools.testkit.world.base.clocks import (
+                set_speed,  # it imports private names of Trio, which may be gone
+            )
+
+            set_speed(self._system, speed)
+        self._system.wall_offset_s = now + ahead_s - self._system.monotonic_s()
+        wrong = [f"{abs(ahead_s):g} s {'ahead' if ahead_s > 0 else 'behind'}"] if ahead_s else []
+        wrong += [f"too {'fast' if speed > 1 else 'slow'} by {abs(speed - 1):.1%}"] if speed != 1.0 else []
+        self._world.note(f"the clock of {self.name} is {' and '.join(wrong) or 'right'}")

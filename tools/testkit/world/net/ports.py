@@ -1,0 +1,168 @@
+"""A host as the network sees it: its addresses, its ports and its connections."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from dataclasses import dataclass
+from typing import Protocol
+
+from shardkv.tools.testkit.world.base.current import fail
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.net.links import Address, Links
+from shardkv.tools.testkit.world.net.tcp import End, Listener, Options
+from shardkv.tools.testkit.world.net.udp import UdpPort
+from shardkv.tools.testkit.world.net.waiting import ANYWHERE
+
+FIRST_PORT = 32768
+"""Where the ports begin that the system chooses."""
+TIME_WAIT_S = 60.0
+"""How long a port stays busy after a connection that this side has ended, unless SO_REUSEADDR is set."""
+
+
+@dataclass(eq=False, slots=True)
+class Claim:
+    """A socket's hold on a port. `both`: an IPv6 one that also gets what is sent to the IPv4 addresses."""
+
+    address: Address
+    options: Options
+    both: bool
+    user: Listener | UdpPort | None = None
+
+    def covers(self, address: str) -> bool:
+        """Whether what is sent to this IP address comes here."""
+        own = self.address[0]
+        if own not in ANYWHERE:
+            return own == address
+        return self.both or (":" in own) == (":" in address)
+
+    def overlaps(self, other: Claim) -> bool:
+        """Whether something could be meant for both."""
+        return self.covers(other.address[0]) or other.covers(self.address[0])
+
+    def shares(self, other: Claim) -> bool:
+        """Whether both may use the port nevertheless. With SO_REUSEADDR they may, as long as neither listens."""
+
+        def both_set(name: int) -> bool:
+            option = (socket.SOL_SOCKET, name)
+            return bool(self.options.get(option) and other.options.get(option))
+
+        listens = isinstance(self.user, Listener) or isinstance(other.user, Listener)
+        return both_set(socket.SO_REUSEPORT) or (not listens and both_set(socket.SO_REUSEADDR))
+
+
+class SendWatcher(Protocol):
+    """Is told of each send, and may crash the host there."""
+
+    def sending(self) -> None:
+        """Before it."""
+
+    def sent(self) -> None:
+        """After it."""
+
+
+class Ports:
+    """Of one host."""
+
+    def __init__(self, system: System, net: Links, addresses: tuple[str, ...], watcher: SendWatcher) -> None:
+        self.name, self.power, self.pace, self._rng = system.name, system.power, system.pace, system.rng
+        self.net, self.addresses, self.watcher = net, addresses, watcher
+        self.ends: dict[End, None] = {}
+        self.has_connected = self.has_listened = False
+        """These say whether the host has ever addressed another host, and whether it has ever listened at a port. They tell
+        clients from servers."""
+        self._claims: dict[tuple[str, int], list[Claim]] = {}
+        self._busy_ports: dict[int, float] = {}
+        self._next_port = FIRST_PORT
+
+    def release_all(self) -> list[Claim]:
+        """The programs end. Returns the ports that they had, for `close` or `vanish`."""
+        claims = [claim for claims in self._claims.values() for claim in claims]
+        self._claims.clear()
+        return claims
+
+    def close(self, claims: list[Claim]) -> None:
+        """The system closes the sockets of killed programs."""
+        for end in list(self.ends):
+            end.close()
+        for claim in claims:
+            if claim.user is not None:
+                claim.user.close()
+
+    def vanish(self, claims: list[Claim], *, sent_arrives: bool) -> None:
+        """The host loses power: see `End.vanish`."""
+        for end in self.ends:
+            end.vanish(sent_arrives=sent_arrives)
+        for claim in claims:
+            if isinstance(claim.user, UdpPort):
+                claim.user.close()
+        self.ends.clear()
+        self._busy_ports.clear()
+
+    def claim(self, protocol: str, address: Address, options: Options, *, both: bool = False) -> Claim:
+        """Bind a port; port 0 stands for any that is free. Raises `OSError`."""
+        ip, port = address
+        if ip not in ANYWHERE and ip not in self.addresses and ip != "::1" and not ip.startswith("127."):
+            fail(errno.EADDRNOTAVAIL)
+        self.has_listened |= protocol == "udp" and port != 0
+        port = port or self._free_port(protocol)
+        claim = Claim((ip, port), options, both)
+        self.check(protocol, claim)
+        if protocol == "tcp" and not options.get((socket.SOL_SOCKET, socket.SO_REUSEADDR)) and self._is_busy(port):
+            fail(errno.EADDRINUSE)
+        self._claims.setdefault((protocol, port), []).append(claim)
+        return claim
+
+    def check(self, protocol: str, claim: Claim) -> None:
+        """Raise `OSError` if another socket has the port."""
+        for other in self._claims.get((protocol, claim.address[1]), ()):
+            if other is not claim and other.overlaps(claim) and not other.shares(claim):
+                fail(errno.EADDRINUSE)
+
+    def release(self, protocol: str, claim: Claim) -> None:
+        """The socket is closed."""
+        claims = self._claims.get((protocol, claim.address[1]), [])
+        if claim in claims:
+            claims.remove(claim)
+
+    def _free_port(self, protocol: str) -> int:
+        while True:
+            port = self._next_port
+            self._next_port = port + 1 if port < 60999 else FIRST_PORT
+            if not self._claims.get((protocol, port)):
+                return port
+
+    def free_tcp_port(self) -> int:
+        """A port for the near end of a connection."""
+        return self._free_port("tcp")
+
+    def keep_port_busy(self, port: int) -> None:
+        """This side has ended a connection."""
+        self._busy_ports[port] = self.net._clock.now + TIME_WAIT_S
+
+    def _is_busy(self, port: int) -> bool:
+        if self._busy_ports.get(port, 0.0) > self.net._clock.now:
+            return True
+        return any(end.local[1] == port for end in self.ends)
+
+    def _at(self, protocol: str, address: Address) -> list[Claim]:
+        claims = [claim for claim in self._claims.get((protocol, address[1]), ()) if claim.covers(address[0])]
+        exact = [claim for claim in claims if claim.address[0] == address[0]]
+        return exact or claims
+
+    def listener_at(self, address: Address) -> Listener | None:
+        """Who gets a connection to an address; one of several by chance (SO_REUSEPORT)."""
+        found = [claim.user for claim in self._at("tcp", address) if isinstance(claim.user, Listener)]
+        return found[0] if len(found) == 1 else self._rng.choice(found) if found else None
+
+    def udp_port_at(self, address: Address) -> UdpPort | None:
+        """Who gets a datagram to an address."""
+        found = [claim.user for claim in self._at("udp", address) if isinstance(claim.user, UdpPort)]
+        return found[-1] if found else None
+
+    def address_towards(self, target: str) -> str:
+        """The IP address that another host sees when this one talks to `target`."""
+        if target.startswith("127.") or target in ("::1", *ANYWHERE):
+            return "::1" if ":" in target else "127.0.0.1"
+        same_kind = [address for address in self.addresses if (":" in address) == (":" in target)]
+        return target if target in self.addresses else same_kind[0] if same_kind else fail(errno.ENETUNREACH)

@@ -1,0 +1,58 @@
+"""How Linux keeps the options of a socket, and what it says about those that were not set."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from typing import Any
+
+from shardkv.tools.testkit.world.base.current import fail
+from shardkv.tools.testkit.world.net.tcp import BUFFER_BYTES, Options
+
+LINGER = socket.SOL_SOCKET, socket.SO_LINGER
+"""It is kept as its time, or as -1 if it is off."""
+
+SWITCHES = {
+    (socket.SOL_SOCKET, socket.SO_REUSEADDR),
+    (socket.SOL_SOCKET, socket.SO_REUSEPORT),
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE),
+    (socket.SOL_SOCKET, socket.SO_BROADCAST),
+    (socket.IPPROTO_TCP, socket.TCP_NODELAY),
+    (socket.IPPROTO_TCP, socket.TCP_CORK),
+    (socket.IPPROTO_IPV6, socket.IPV6_V6ONLY),
+}
+
+SMALLEST_BUFFERS = {(socket.SOL_SOCKET, socket.SO_SNDBUF): 4608, (socket.SOL_SOCKET, socket.SO_RCVBUF): 2304}
+
+DEFAULTS = {
+    LINGER: -1,
+    **dict.fromkeys(SMALLEST_BUFFERS, BUFFER_BYTES),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE): 7200,
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL): 75,
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT): 9,
+}
+
+
+def stored_option(level: int, name: int, value: Any, length: int | None) -> int:
+    """What `setsockopt` keeps. Raises what it raises."""
+    if (value is None) == (length is None):
+        raise TypeError("invalid value for argument 'value': setsockopt() takes a value, or None and a length")
+    option, data = (level, name), struct.pack("i", value) if isinstance(value, int) else bytes(value or b"")
+    if len(data) < (8 if option == LINGER else 4):
+        if option == LINGER or option in SWITCHES or option in DEFAULTS:
+            fail(errno.EINVAL)
+        data = data.ljust(4, b"\0")
+    number: int = struct.unpack_from("i", data)[0]
+    if option == LINGER:
+        return struct.unpack_from("ii", data)[1] if number else -1
+    if option in SMALLEST_BUFFERS:
+        return max(2 * number, SMALLEST_BUFFERS[option])
+    return int(bool(number)) if option in SWITCHES else number
+
+
+def read_option(options: Options, level: int, name: int, length: int) -> int | bytes:
+    """What `getsockopt` returns."""
+    number = options.get((level, name), DEFAULTS.get((level, name), 0))
+    numbers = (int(number >= 0), max(number, 0)) if (level, name) == LINGER else (min(number, 2**31 - 1),)
+    return struct.pack(f"{len(numbers)}i", *numbers)[:length] if length else numbers[0]

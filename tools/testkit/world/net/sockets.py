@@ -1,0 +1,718 @@
+"""Sockets as programs use them: `socket.socket` without blocking, and Trio's sockets on top.
+
+Programs get `Socket` where they ask for a `socket.socket`, and `TrioSocket` where they ask for one of Trio's. What the
+network does is in `tcp` and `udp`.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import itertools
+import operator
+import os
+import select
+import socket
+import sys
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, NoReturn, TypeVar
+
+import trio
+
+from shardkv.tools.testkit.world.base.current import HostDown, fail, playing, refuse, this_host
+from shardkv.tools.testkit.world.net.names import Names
+from shardkv.tools.testkit.world.net.ports import Claim, Ports
+from shardkv.tools.testkit.world.net.socket_options import read_option, stored_option
+from shardkv.tools.testkit.world.net.tcp import End, Listener, Options
+from shardkv.tools.testkit.world.net.udp import UdpPort
+from shardkv.tools.testkit.world.net.waiting import Waitable
+
+T = TypeVar("T")
+
+RealSocket = socket.socket
+
+FIRST_FD = 1 << 24
+"""File descriptors of simulated sockets are above those that a process can have."""
+KEEP_ALIVE = (socket.SO_KEEPALIVE, socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
+KNOWN_FLAGS = int(
+    socket.MSG_PEEK | socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL | socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTROUTE
+)
+"""The flags for sending and receiving that work on all sockets, or make no difference here."""
+_fds = itertools.count(FIRST_FD)
+
+
+class _Unconnected(Waitable):
+    """A TCP socket that is neither connected nor listening."""
+
+    @property
+    def readable(self) -> bool:
+        """See `Waitable`: an error is something to read, too."""
+        return True
+
+    def events(self) -> int:
+        """See `Waitable`."""
+        return select.POLLOUT | select.POLLHUP
+
+
+def _as_bytes(data: Any) -> bytes | memoryview:
+    return data if type(data) is bytes else memoryview(data).cast("B")
+
+
+class Socket(RealSocket):
+    """A simulated `socket.socket`. It never blocks: a call that would have to wait raises `BlockingIOError` if the socket is
+    non-blocking, as usual, and `NotSimulated` if it is not."""
+
+    def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
+        if fileno is not None:
+            if (known := this_host().part(Ports).net._sockets.get(fileno)) is None or not known._is_detached:
+                raise refuse(f"a socket from file descriptor {fileno}", "make one with socket.socket()")
+            self._take_over(known, fileno)
+            return
+        self._family = socket.AF_INET if family == -1 else socket.AddressFamily(family)
+        self._kind = socket.SOCK_STREAM if type == -1 else socket.SocketKind(type & 0xF)
+        if self._family not in (socket.AF_INET, socket.AF_INET6) or self._kind not in (
+            socket.SOCK_STREAM,
+            socket.SOCK_DGRAM,
+        ):
+            raise refuse(f"a socket of the kind {self._family!r}, {self._kind!r}", "use TCP or UDP")
+        self._proto = max(proto, 0)
+        if self._proto not in (0, self._real_proto):
+            raise refuse(f"a socket with the protocol {proto}", "use TCP or UDP")
+        self.host = this_host().part(Ports)
+        self.options = Options()
+        self.waits: Waitable = UdpPort(self.host) if self._kind is socket.SOCK_DGRAM else _Unconnected()
+        self._claim: Claim | None = None
+        self._timeout = socket.getdefaulttimeout() if type == -1 or not type & socket.SOCK_NONBLOCK else 0.0
+        self._connecting = False
+        """`connect` has begun, and no later call of it has told how that ended."""
+        self._inheritable = False
+        self._fd = next(_fds)
+        self._copies = {self._fd}
+        """The open descriptors of this socket. `dup` adds one."""
+        self._is_detached: bool = False
+        self.host.net._sockets[self._fd] = self
+
+    def _take_over(self, other: Socket, fd: int) -> Socket:
+        vars(self).update(vars(other), _fd=fd, _is_detached=False)
+        self._copies.add(fd)
+        self.host.net._sockets[fd] = self
+        return self
+
+    # --- what it is ------------------------------------------------------------------------------------------------
+
+    @property
+    def family(self) -> socket.AddressFamily:
+        """See `socket.socket`."""
+        return self._family
+
+    @property
+    def type(self) -> socket.SocketKind:
+        """See `socket.socket`."""
+        return self._kind
+
+    @property
+    def proto(self) -> int:
+        """See `socket.socket`."""
+        return self._proto
+
+    @property
+    def _real_proto(self) -> int:
+        return socket.IPPROTO_TCP if self._kind is socket.SOCK_STREAM else socket.IPPROTO_UDP
+
+    @property
+    def timeout(self) -> float | None:
+        """See `socket.socket`."""
+        return self._timeout
+
+    def __repr__(self) -> str:
+        state = "closed" if self._fd < 0 else f"fd={self._fd}, laddr={self.getsockname()}"
+        return f"<simulated socket of {self.host.name}, {self._kind.name}, {state}>"
+
+    def fileno(self) -> int:
+        """A number that `os.read` and `os.write` know inside of the world."""
+        return self._fd
+
+    def setblocking(self, flag: bool) -> None:
+        """See `socket.socket`."""
+        self._timeout = None if flag else 0.0
+
+    def settimeout(self, value: float | None) -> None:
+        """See `socket.socket`."""
+        self._timeout = value
+
+    def gettimeout(self) -> float | None:
+        """See `socket.socket`."""
+        return self._timeout
+
+    def getblocking(self) -> bool:
+        """See `socket.socket`."""
+        return self._timeout != 0.0
+
+    def get_inheritable(self) -> bool:
+        """See `socket.socket`."""
+        return self._inheritable
+
+    def set_inheritable(self, inheritable: bool) -> None:
+        """No process inherits anything here."""
+        self._inheritable = bool(inheritable)
+
+    def events(self) -> int:
+        """What `poll` says."""
+        return self.waits.events()
+
+    def setsockopt(self, level: int, optname: int, value: Any, optlen: int | None = None) -> None:
+        """See `socket.socket`. Options that the simulation does not know have no effect."""
+        self._check_open()
+        if level == socket.IPPROTO_TCP and self._kind is socket.SOCK_DGRAM:
+            fail(errno.ENOPROTOOPT)
+        self.options[level, optname] = stored_option(level, optname, value, optlen)
+        if isinstance(self.waits, End) and optname in KEEP_ALIVE:
+            self.waits.keep_alive()
+
+    def getsockopt(self, level: int, optname: int, buflen: int = 0) -> Any:
+        """See `socket.socket`."""
+        self._check_open()
+        match (level, optname):
+            case (socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                value = int(isinstance(self.waits, Listener))
+            case (socket.SOL_SOCKET, socket.SO_TYPE):
+                value = int(self._kind)
+            case (socket.SOL_SOCKET, socket.SO_DOMAIN):
+                value = int(self._family)
+            case (socket.SOL_SOCKET, socket.SO_PROTOCOL):
+                value = self._real_proto
+            case (socket.IPPROTO_TCP, _) if self._kind is socket.SOCK_DGRAM:
+                fail(errno.EOPNOTSUPP if self._family is socket.AF_INET else errno.ENOPROTOOPT)
+            case (socket.SOL_SOCKET, socket.SO_ERROR):
+                value = 0
+                if isinstance(self.waits, End | UdpPort):
+                    value, self.waits.error = self.waits.error, 0
+            case _:
+                return read_option(self.options, level, optname, buflen)
+        return value.to_bytes(4, sys.byteorder)[:buflen] if buflen else value
+
+    # --- addresses -------------------------------------------------------------------------------------------------------
+
+    def _outward(self, address: tuple[str, int]) -> Any:
+        """An address as this socket's family writes it."""
+        ip, port = address
+        if self._family is socket.AF_INET:
+            return ip, port
+        return (ip if ":" in ip else "::" if ip == "0.0.0.0" else f"::ffff:{ip}"), port, 0, 0
+
+    def inward(self, address: Any) -> tuple[str, int]:
+        """An address that the program gave, with names looked up."""
+        if not self.is_address(address) or not isinstance(address[0], str | bytes | bytearray):
+            raise TypeError(f"{self._family.name} address must be a tuple of a host and a port, not {address!r}")
+        host, port = address[0], operator.index(address[1])
+        if not 0 <= port <= 65535:
+            raise OverflowError("port must be 0-65535.")
+        if not isinstance(host, str):
+            host = host.decode("ascii")
+        if host in ("<broadcast>", "255.255.255.255"):
+            raise refuse("a broadcast", "send to each host")
+        try:
+            ip = ipaddress.ip_address(host.partition("%")[0])
+        except ValueError:
+            flags = socket.AI_PASSIVE if host == "" else 0
+            found = Names(self.host.net).find(host or None, port, self._family, self._kind, 0, flags)
+            return self.inward(found[0][4])
+        if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped:
+            ip = ip.ipv4_mapped
+        elif (ip.version == 6) != (self._family is socket.AF_INET6):
+            raise socket.gaierror(socket.EAI_ADDRFAMILY, "Address family for hostname not supported")
+        if ip.is_multicast:
+            raise refuse("multicast", "send to each host")
+        return str(ip), port
+
+    def is_address(self, address: Any) -> bool:
+        """Whether it has the form that this socket's family wants."""
+        return isinstance(address, tuple) and 2 <= len(address) <= (2 if self._family is socket.AF_INET else 4)
+
+    def getsockname(self) -> Any:
+        """See `socket.socket`."""
+        self._check_open()
+        if isinstance(self.waits, End | UdpPort):
+            return self._outward(self.waits.local)
+        return self._outward(self._claim.address if self._claim else ("0.0.0.0", 0))
+
+    def getpeername(self) -> Any:
+        """See `socket.socket`."""
+        self._check_open()
+        remote = self.waits.remote if isinstance(self.waits, End | UdpPort) else None
+        if remote is None or (isinstance(self.waits, End) and (not self.waits.connected or self.waits.over)):
+            fail(errno.ENOTCONN)
+        return self._outward(remote)
+
+    @property
+    def _protocol(self) -> str:
+        return "tcp" if self._kind is socket.SOCK_STREAM else "udp"
+
+    def bind(self, address: Any) -> None:
+        """See `socket.socket`."""
+        self._check_open()
+        inward = self.inward(address)
+        if self._claim is not None or isinstance(self.waits, End):
+            fail(errno.EINVAL)
+        both = inward[0] == "::" and not self.options.get((socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))
+        self._claim = self.host.claim(self._protocol, inward, self.options, both=both)
+        if isinstance(self.waits, UdpPort):
+            self._claim.user = self.waits
+            self.waits.local = self._claim.address
+
+    def _bind_anywhere(self) -> Claim:
+        if self._claim is None:
+            self.bind(("::" if self._family is socket.AF_INET6 else "0.0.0.0", 0))
+        assert self._claim is not None
+        return self._claim
+
+    # --- connections -----------------------------------------------------------------------------------------------------
+
+    def listen(self, backlog: int = 128) -> None:
+        """See `socket.socket`."""
+        self._check_open()
+        if isinstance(self.waits, Listener):
+            self.waits.backlog = max(0, backlog)
+            return
+        if not isinstance(self.waits, _Unconnected):
+            fail(errno.EOPNOTSUPP if self._kind is socket.SOCK_DGRAM else errno.EINVAL)
+        claim = self._bind_anywhere()
+        claim.user = self.waits = Listener(max(0, backlog), self.options)
+        try:
+            self.host.check("tcp", claim)
+        except OSError:
+            claim.user, self.waits = None, _Unconnected()
+            raise
+        self.host.has_listened = True
+
+    def accept(self) -> tuple[Socket, Any]:
+        """See `socket.socket`."""
+        self._check_open()
+        if not isinstance(self.waits, Listener):
+            fail(errno.EOPNOTSUPP if self._kind is socket.SOCK_DGRAM else errno.EINVAL)
+        end = self._now("accept", self.waits.accept)
+        taken = Socket(self._family, self._kind, self._proto)
+        taken.waits, taken.options = end, end.options
+        return taken, taken._outward(end.remote)
+
+    def connect(self, address: Any) -> None:
+        """See `socket.socket`."""
+        self._check_open()
+        remote = self.inward(address)
+        if isinstance(self.waits, UdpPort):
+            self._bind_anywhere()
+            self.waits.connect(remote)
+            return
+        if isinstance(self.waits, End) and self._connecting:
+            self._tell_how_connecting_ended(self.waits)
+            return
+        if not isinstance(self.waits, _Unconnected):
+            fail(errno.EISCONN)
+        if self._timeout != 0.0:
+            self._refuse_to_block("connect")
+        if remote[0] in ("0.0.0.0", "::"):
+            remote = ("::1" if remote[0] == "::" else "127.0.0.1", remote[1])
+        bound = self._claim.address if self._claim else ("0.0.0.0", 0)
+        ip = bound[0] if bound[0] not in ("0.0.0.0", "::") else self.host.address_towards(remote[0])
+        self.waits = End(self.host, (ip, bound[1] or self.host.free_tcp_port()), remote, self.options)
+        self.waits.dial()
+        self._connecting = True
+        raise BlockingIOError(errno.EINPROGRESS, "Operation now in progress")
+
+    def _tell_how_connecting_ended(self, end: End) -> None:
+        """After a failure the socket is as new."""
+        if not end.connected and not end.dead:
+            fail(errno.EALREADY)
+        self._connecting = False
+        if end.over:
+            end.close()
+            self.waits = _Unconnected()
+            fail(end.error or errno.ECONNABORTED)
+
+    def connect_ex(self, address: Any) -> int:
+        """See `socket.socket`."""
+        try:
+            self.connect(address)
+        except OSError as error:
+            return error.errno or 0
+        return 0
+
+    def shutdown(self, how: int) -> None:
+        """See `socket.socket`."""
+        self._check_open()
+        if how not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
+            fail(errno.EINVAL)
+        waits, reading, writing = self.waits, how != socket.SHUT_WR, how != socket.SHUT_RD
+        if isinstance(waits, Listener):
+            if reading:
+                assert self._claim is not None
+                waits.close()
+                self._claim.user, self.waits = None, _Unconnected()
+        elif isinstance(waits, UdpPort):
+            waits.read_ended |= reading
+            waits.write_ended |= writing
+            if waits.remote is None:
+                fail(errno.ENOTCONN)
+        elif isinstance(waits, End) and waits.connected and not waits.over:
+            self._connecting = False
+            if writing:
+                waits.shut_down_writing()
+            if reading:
+                waits.shut_down_reading()
+        else:
+            fail(errno.ENOTCONN)
+
+    def close(self) -> None:
+        """See `socket.socket`."""
+        if self._fd >= 0:
+            self.host.net._sockets.pop(self._fd, None)
+            self._copies.discard(self._fd)
+            self._fd = -1
+            if self._copies:
+                return
+            if isinstance(self.waits, End | Listener | UdpPort):
+                self.waits.close()
+            if self._claim is not None:
+                self.host.release(self._protocol, self._claim)
+
+    def detach(self) -> int:
+        """See `socket.socket`. The number is of no use outside of the world."""
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            Socket.__new__(Socket)._take_over(self, fd)._is_detached = True
+        return fd
+
+    def dup(self) -> Socket:
+        """See `socket.socket`."""
+        self._check_open()
+        if not isinstance(self.waits, End | Listener):  # the copy would miss a later `bind` or `connect`
+            raise refuse("dup() of a socket that is no TCP connection or listener", "keep the socket object")
+        return Socket.__new__(Socket)._take_over(self, next(_fds))
+
+    def makefile(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """See `socket.socket`."""
+        raise refuse("socket.makefile()", "it blocks; use trio.SocketStream")
+
+    def __enter__(self) -> Socket:
+        return self
+
+    def __exit__(self, *args: object) -> None:
+        self.close()
+
+    def _check_open(self) -> None:
+        if playing.dying:
+            raise HostDown
+        if self._fd < 0:
+            fail(errno.EBADF)
+
+    # --- data ------------------------------------------------------------------------------------------------------------
+
+    def _now(self, what: str, act: Callable[[], T], flags: int = 0) -> T:
+        if flags and flags & ~KNOWN_FLAGS:
+            raise refuse(f"{what}() with the flags {int(flags) & ~KNOWN_FLAGS:#x}", "leave them out")
+        try:
+            return act()
+        except BlockingIOError:
+            if self._timeout != 0.0 and not flags & socket.MSG_DONTWAIT:
+                self._refuse_to_block(what)
+            raise
+
+    def _refuse_to_block(self, what: str) -> NoReturn:
+        raise refuse(f"{what}() on a blocking socket", "it would stop all hosts; use trio.socket or a Trio stream")
+
+    def _end(self, otherwise: int) -> End:
+        self._check_open()
+        if not isinstance(self.waits, End):
+            fail(otherwise)
+        return self.waits
+
+    def send(self, data: Any, flags: int = 0) -> int:
+        """See `socket.socket`."""
+        data = _as_bytes(data)
+        if isinstance(self.waits, UdpPort):
+            return self._send_datagram(self.waits, data, flags, self.waits.remote)
+        end = self._end(errno.EPIPE)
+        return self._now("send", lambda: end.send(data), flags and flags & ~socket.MSG_MORE)
+
+    def _send_datagram(self, port: UdpPort, data: Any, flags: int, target: tuple[str, int] | None) -> int:
+        self._check_open()
+        self._bind_anywhere()
+        if target is None:
+            fail(errno.EDESTADDRREQ)
+        return self._now("send", lambda: port.send(bytes(data), target), flags)
+
+    def sendall(self, data: Any, flags: int = 0) -> None:
+        """See `socket.socket`."""
+        data = _as_bytes(data)
+        while data := data[self.send(data, flags) :]:
+            pass
+
+    def sendto(self, *args: Any) -> int:
+        """See `socket.socket`: data, flags (may be left out), address."""
+        if len(args) not in (2, 3):
+            raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
+        data, flags, target = _as_bytes(args[0]), args[1] if len(args) == 3 else 0, self.inward(args[-1])
+        if not isinstance(self.waits, UdpPort):
+            return self.send(data, flags)
+        return self._send_datagram(self.waits, data, flags, target)
+
+    def sendmsg(self, buffers: Iterable[Any], ancdata: Iterable[Any] = (), flags: int = 0, address: Any = None) -> int:
+        """See `socket.socket`."""
+        if list(ancdata):
+            raise refuse("sendmsg() with ancillary data", "send bytes only")
+        data = b"".join(buffers)
+        return self.send(data, flags) if address is None else self.sendto(data, flags, address)
+
+    def recv(self, bufsize: int, flags: int = 0) -> bytes:
+        """See `socket.socket`."""
+        return self._receive(bufsize, flags)[0] if bufsize else b""
+
+    def _receive(self, most: int, flags: int) -> tuple[bytes, Any, int]:
+        """The data, who sent it, and how long it was before it was cut off."""
+        if operator.index(most) < 0:
+            raise ValueError("negative buffersize in recv")
+        port, peek = self.waits, bool(flags and flags & socket.MSG_PEEK)
+        if flags and self._timeout == 0.0:
+            flags &= ~socket.MSG_WAITALL  # it does not wait anyway
+        if isinstance(port, UdpPort):
+            self._check_open()
+            data, source = self._now("recv", lambda: port.recv(peek=peek), flags & ~socket.MSG_TRUNC)
+            return data[:most], self._outward(source), len(data)
+        end = self._end(errno.ENOTCONN)
+        data = self._now("recv", lambda: end.recv(most, peek=peek), flags)
+        return data, None, len(data)
+
+    def recvfrom(self, bufsize: int, flags: int = 0) -> tuple[bytes, Any]:
+        """See `socket.socket`. What does not fit is lost."""
+        return self._receive(bufsize, flags)[:2]
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        """See `socket.socket`."""
+        return self.recvfrom_into(buffer, nbytes, flags)[0] if nbytes or len(buffer) else 0
+
+    def recvfrom_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> tuple[int, Any]:
+        """See `socket.socket`."""
+        with memoryview(buffer).cast("B") as view:
+            if nbytes > len(view):
+                raise ValueError("buffer too small for requested bytes")
+            data, source, whole = self._receive(nbytes or len(view), flags)
+            view[: len(data)] = data
+        return whole if flags & socket.MSG_TRUNC else len(data), source
+
+    def recvmsg(self, bufsize: int, ancbufsize: int = 0, flags: int = 0) -> tuple[bytes, list[Any], int, Any]:
+        """See `socket.socket`. There is never ancillary data."""
+        data, source, whole = self._receive(bufsize, flags)
+        return data, [], int(socket.MSG_TRUNC) if whole > len(data) else 0, source
+
+    def recvmsg_into(
+        self, buffers: Iterable[Any], ancbufsize: int = 0, flags: int = 0
+    ) -> tuple[int, list[Any], int, Any]:
+        """See `socket.socket`."""
+        views = [memoryview(buffer).cast("B") for buffer in buffers]
+        data, _, told, source = self.recvmsg(sum(map(len, views)), ancbufsize, flags)
+        left = data
+        for view in views:
+            part, left = left[: len(view)], left[len(view) :]
+            view[: len(part)] = part
+        return len(data), [], told, source
+
+
+class _PairEnd(End):
+    """One side of a socket pair. There is no network in between: the other side knows everything at once."""
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        """See `End`."""
+        if self._other.closed or self._other._reads_no_more:
+            fail(errno.EPIPE)
+        return super().send(data)
+
+    @property
+    def writable(self) -> bool:
+        """See `End`."""
+        return super().writable or self._other.closed
+
+    def was_read(self, size: int) -> None:
+        """See `End`."""
+        self.unread -= size
+        self._has_room()
+
+    def _watch_window(self) -> None:
+        """Do nothing, because a socket pair, unlike TCP, does not probe a full receive buffer."""
+
+    def _drop_unsent(self) -> None:
+        """Do nothing when this side dies, because all that was written to a socket pair is at the other side already."""
+
+    def _transmit(self, packet: bytes) -> None:
+        self._other.take(packet)
+        self._other._has_room()
+
+
+def socket_pair(family: int | None = None, type: int = socket.SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
+    """`socket.socketpair`: two connected TCP or UDP sockets of one host."""
+    one, two = Socket(type=type), Socket(type=type)
+    if one.type is socket.SOCK_DGRAM:
+        for sock in (one, two):
+            sock.bind(("127.0.0.1", 0))
+        one.connect(two.getsockname())
+        two.connect(one.getsockname())
+        return one, two
+    host = this_host().part(Ports)
+    ends = [_PairEnd(host, ("127.0.0.1", host.free_tcp_port()), ("127.0.0.1", 0), sock.options) for sock in (one, two)]
+    for sock, end, other in ((one, ends[0], ends[1]), (two, ends[1], ends[0])):
+        end.remote, end.peer, end.connected = other.local, other, True
+        sock.waits = end
+    return one, two
+
+
+def _is_ip(host: str, family: int) -> bool:
+    try:
+        socket.inet_pton(family, host)
+    except OSError:
+        return False
+    return True
+
+
+class TrioSocket(trio.socket.SocketType):
+    """A simulated socket of Trio's kind, around a `Socket`."""
+
+    def __init__(self, sock: Socket) -> None:
+        self._sock = sock  # anyio looks for it under this name
+        self._write_ended = False
+        sock.setblocking(False)
+
+    family = property(lambda self: self._sock.family)
+    type = property(lambda self: self._sock.type)
+    proto = property(lambda self: self._sock.proto)
+    did_shutdown_SHUT_WR = property(lambda self: self._write_ended)
+
+    def __repr__(self) -> str:
+        return f"<trio.socket.socket object: {self._sock!r}>"
+
+    def __enter__(self) -> TrioSocket:
+        return self
+
+    def __exit__(self, *args: object) -> None:
+        self.close()
+
+    def dup(self) -> TrioSocket:
+        """See `socket.socket`."""
+        raise refuse("dup() of a Trio socket", "keep the socket object")
+
+    def shutdown(self, flag: int) -> None:
+        """See `socket.socket`."""
+        self._sock.shutdown(flag)
+        if flag in (socket.SHUT_WR, socket.SHUT_RDWR):
+            self._write_ended = True
+
+    def is_readable(self) -> bool:
+        """See `trio.socket.SocketType`."""
+        return bool(self._sock.events() & (select.POLLIN | select.POLLHUP | select.POLLERR))
+
+    async def wait_writable(self) -> None:
+        """See `trio.socket.SocketType`."""
+        self._sock._check_open()
+        await self._sock.waits.wait_writable()
+
+    async def _resolved(self, address: Any, *, local: bool) -> Any:
+        """The address with its name looked up, which takes time."""
+        if not self._sock.is_address(address):
+            raise ValueError("address should be a (host, port) tuple")
+        host, port = address[:2]
+        if host == "<broadcast>" or (isinstance(host, str) and isinstance(port, int) and _is_ip(host, self.family)):
+            return address
+        flags = socket.AI_PASSIVE if local else 0
+        if self.family is socket.AF_INET6 and not self._sock.options.get((socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)):
+            flags |= socket.AI_V4MAPPED
+        return (await trio.socket.getaddrinfo(host or None, port, self.family, self.type, 0, flags))[0][4]
+
+    async def bind(self, address: Any) -> None:
+        """See `trio.socket.SocketType`."""
+        address = await self._resolved(address, local=True)
+        await trio.lowlevel.checkpoint()
+        self._sock.bind(address)
+
+    async def connect(self, address: Any) -> None:
+        """See `trio.socket.SocketType`."""
+        try:
+            address = await self._resolved(address, local=False)
+            await trio.lowlevel.checkpoint()
+            try:
+                self._sock.connect(address)
+                return
+            except BlockingIOError:
+                await self._sock.waits.wait_writable()
+        except trio.Cancelled:
+            self.close()
+            raise
+        if code := self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise OSError(code, f"Error connecting to {address!r}: {os.strerror(code)}")
+
+    async def _when_ready(self, wait: Callable[[], Awaitable[None]], act: Callable[..., T], *args: Any) -> T:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            found = act(*args)
+        except BlockingIOError:
+            pass
+        except Exception:  # tidy: it is raised again
+            if self._sock.host.net._failures_yield:
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            raise
+        else:
+            await trio.lowlevel.cancel_shielded_checkpoint()
+            return found
+        while True:
+            await wait()
+            try:
+                return act(*args)
+            except BlockingIOError:
+                pass
+
+    async def accept(self) -> tuple[TrioSocket, Any]:
+        """See `trio.socket.SocketType`."""
+        sock, address = await self._when_ready(self._sock.waits.wait_readable, self._sock.accept)
+        return TrioSocket(sock), address
+
+    async def sendto(self, *args: Any) -> int:
+        """See `trio.socket.SocketType`."""
+        *others, address = args
+        address = await self._resolved(address, local=False)
+        return await self._when_ready(self._sock.waits.wait_writable, self._sock.sendto, *others, address)
+
+
+def _same(name: str) -> Callable[..., Any]:
+    """A method that is the same with and without Trio."""
+
+    def method(self: TrioSocket, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self._sock, name)(*args, **kwargs)
+
+    return method
+
+
+def _reading(name: str) -> Callable[..., Any]:
+    """A method that waits until there is something to read."""
+
+    async def method(self: TrioSocket, *args: Any, **kwargs: Any) -> Any:
+        act = partial(getattr(self._sock, name), *args, **kwargs)
+        return await self._when_ready(self._sock.waits.wait_readable, act)
+
+    return method
+
+
+def _writing(name: str) -> Callable[..., Any]:
+    """A method that waits until there is room to write."""
+
+    async def method(self: TrioSocket, *args: Any) -> Any:
+        return await self._when_ready(self._sock.waits.wait_writable, getattr(self._sock, name), *args)
+
+    return method
+
+
+for _make, _names in (
+    (_same, "fileno getpeername getsockname getsockopt setsockopt listen get_inheritable set_inheritable"),
+    (_same, "close detach"),
+    (_reading, "recv recv_into recvfrom recvfrom_into recvmsg recvmsg_into"),
+    (_writing, "send sendmsg"),
+):
+    for _name in _names.split():
+        setattr(TrioSocket, _name, _make(_name))

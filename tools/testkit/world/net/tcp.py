@@ -1,0 +1,638 @@
+"""TCP between simulated hosts: what the kernels of both sides do, as far as programs can notice it.
+
+A connection is two `End`s. What one side writes travels as one packet per write, or two (`LinkConditions.split`), in
+order. Where a packet is lost or a link is cut, the data waits here and is sent again after 0.2 s, 0.4 s and so on, as
+Linux does; after `GIVE_UP_S`, or `TCP_USER_TIMEOUT`, the sender's side ends with a time-out and the other side knows
+nothing. A program that does not read stops the one that writes: `window` is the most that a connection holds in one
+direction. What exceeds the other side's receive buffer travels at once, too, but counts as unsent: it is taken back if the
+sender's side dies. On a link with a bandwidth, a long write arrives piece by piece."""
+
+from __future__ import annotations
+
+import errno
+import select
+import socket
+from collections import deque
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING
+
+from shardkv.tools.testkit.world.base.current import fail
+from shardkv.tools.testkit.world.net.waiting import Waitable, would_block
+
+if TYPE_CHECKING:
+    from shardkv.tools.testkit.world.net.links import Address
+    from shardkv.tools.testkit.world.net.ports import Ports
+
+BUFFER_BYTES = 128 << 10
+"""What each side keeps for a program that does not write or read yet, unless it sets SO_SNDBUF or SO_RCVBUF."""
+RESEND_S = (0.2, 120.0)
+"""The first and the longest pause before data is sent again. The pauses double."""
+GIVE_UP_S = 924.6
+"""How long Linux sends the same data again before the connection ends."""
+CONNECT_RETRY_S = 1.0
+"""The first pause before a connection attempt is repeated. The pauses double."""
+CONNECT_TRIES = 7
+"""After so many attempts, which take 127 s, connecting ends with a time-out."""
+TLS_BLOCK_BYTES = 16 << 10
+"""Encrypted data takes the link's time only in whole blocks of this size: the sizes of a TLS handshake's messages vary by
+chance that no seed controls, and the times must not."""
+PIECE_BYTES = 4 << 10
+"""On a link with a bandwidth, other data arrives in pieces of this size."""
+
+FIN, RESET = b"FIN", b"RESET"
+"""The end of the data, and the end of the connection, among the packets on their way; told from data by identity."""
+
+
+class Options(dict[tuple[int, int], int]):
+    """Socket options that were set, by level and name."""
+
+    def number(self, level: int, name: int, default: int) -> int:
+        """An option's value."""
+        return self.get((level, name)) or default
+
+    @property
+    def reset_on_close(self) -> bool:
+        """SO_LINGER with a time of 0."""
+        return self.get((socket.SOL_SOCKET, socket.SO_LINGER)) == 0
+
+    @property
+    def user_timeout_s(self) -> float:
+        """Return the socket option TCP_USER_TIMEOUT in seconds, or infinity if it is not set."""
+        return self.get((socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 0) / 1000 or inf
+
+    @property
+    def give_up_s(self) -> float:
+        """How long data may stay unacknowledged."""
+        return GIVE_UP_S if self.user_timeout_s == inf else self.user_timeout_s
+
+    @property
+    def receive_bytes(self) -> int:
+        """Return the size of the socket's receive buffer: SO_RCVBUF if it is set, and otherwise the default."""
+        return self.get((socket.SOL_SOCKET, socket.SO_RCVBUF)) or BUFFER_BYTES
+
+
+class Listener(Waitable):
+    """A listening port. Connections wait in `queue` until the program accepts them."""
+
+    def __init__(self, backlog: int, options: Options) -> None:
+        super().__init__()
+        self.backlog = backlog
+        """As in Linux, one more than this may wait."""
+        self.options = options
+        self.queue: deque[End] = deque()
+
+    @property
+    def readable(self) -> bool:
+        """See `Waitable`."""
+        return bool(self.queue)
+
+    @property
+    def writable(self) -> bool:
+        """See `Waitable`."""
+        return False
+
+    def accept(self) -> End:
+        """The next connection."""
+        return self.queue.popleft() if self.queue else would_block()
+
+    def close(self) -> None:
+        """Connections that nobody accepted are reset."""
+        self.wake_for_close()
+        while self.queue:
+            self.queue.popleft().abort()
+
+
+class End(Waitable):
+    """One side of a connection.
+
+    Invariants: `unread` counts the bytes that this side wrote and the other program has not read. Packets in `_in_flight`
+    arrive in their order; each has one event with the current `_epoch`, unless `_stalled`.
+    """
+
+    def __init__(self, host: Ports, local: Address, remote: Address, options: Options) -> None:
+        super().__init__()
+        self.host = host
+        self.net = host.net
+        self.local = local
+        self.remote = remote
+        self.label = f"{host.name}:{local[1]}"
+        self.options = options
+        self.peer: End | None = None
+        self.connected = False
+        self.error = 0
+        """An error number that the program has not been told yet."""
+        self.dead = False
+        """Reset or timed out: nothing more is sent or taken."""
+        self.gone = False
+        """Its host lost power: nobody there knows this connection any more."""
+        self.closed = False
+        self.write_ended = self.read_ended = False
+        """This side has sent its end of the data; it has got the other side's."""
+        self.swallowed = False
+        """Something on the way acknowledges what this side sends, and passes nothing on."""
+        self._silenced = False
+        """This is true if a fault drops all packets of this connection, for good."""
+        self._reads_no_more = False
+        """The program has shut down reading. What arrives can still be read, but reading never waits."""
+        self.unread = 0
+        self.has_sent = False
+        self._buffer: deque[bytes] = deque()
+        self._in_flight: deque[bytes] = deque()
+        self._due = 0.0
+        self._epoch = 0
+        self._stalled = False
+        self._silent_since: float | None = None
+        """Since when nothing that was sent has been acknowledged."""
+        self._pause_s = 0.0
+        self._read_meanwhile = 0
+        self._read_at = 0.0
+        """This is the time at which the other program last read something that this side has sent."""
+        self._probes_window = False
+        self._tls = False
+        self._heard_at = 0.0
+        self._probes = self._prober = 0
+        """How many questions whether it is still there are unanswered; the number of the latest timer for them."""
+        host.ends[self] = None
+
+    @property
+    def far_host(self) -> Ports:
+        """Return the host at the other side of the connection."""
+        return self.net._addresses.get(self.remote[0], self.host)
+
+    def _tell_packet_watchers(self, when: str, *, is_arriving: bool = False) -> None:
+        for watcher in list(self.net._packet_watchers):
+            watcher(self, when, is_arriving)
+
+    # --- connecting ------------------------------------------------------------------------------------------------
+
+    def dial(self, tries: int = 1) -> None:
+        """Send the first packet. `connected` or `error` tells how it ended; the task that waits to write is woken."""
+        if self.dead:
+            return
+        target = self.net._host_at(self.remote[0], self.host)
+        self.host.has_connected |= target is not self.host
+        arrives = self.net._delay(self.host, target)
+        self.net._clock.later(arrives, partial(self._knock, target, tries, arrives))
+
+    def _knock(self, target: Ports, tries: int, took: float) -> None:
+        """The first packet is there, if nothing was in its way. An answer that would be lost counts as a lost packet."""
+        net = self.net
+        self._tell_packet_watchers("before it is made")
+        if net._has_no_route(self.host, target):
+            self.fail(errno.EHOSTUNREACH)
+        if self.dead:
+            return
+        listener = target.listener_at(self.remote) if target.power.up else None
+        lost = not self._is_answered_by(target)
+        full = listener is not None and len(listener.queue) > listener.backlog
+        if lost or full or net._loses(self.host, target) or net._loses(target, self.host):
+            pause_s = CONNECT_RETRY_S * 2 ** (tries - 1)
+            left_s = self.options.user_timeout_s - (pause_s - CONNECT_RETRY_S)
+            is_last = tries == CONNECT_TRIES or left_s <= pause_s
+            again = partial(self.fail, errno.ETIMEDOUT) if is_last else partial(self.dial, tries + 1)
+            net._clock.later(max(min(pause_s, left_s) - took, 0.0), again)
+            return
+        back = net._delay(target, self.host)
+        if listener is None:
+            net._trace.add("refused", net._clock.now, self.label, f"{target.name}:{self.remote[1]}")
+            net._clock.later(back, partial(self.fail, errno.ECONNREFUSED))
+            return
+        peer = End(target, self.remote, self.local, Options(listener.options))
+        peer.peer, self.peer = self, peer
+        peer.connected = True
+        peer._due = peer._heard_at = net._clock.now + back
+        net._trace.add("connect", net._clock.now, self.label, peer.label)
+        peer.keep_alive()
+        listener.queue.append(peer)
+        listener.wake_reader()
+        net._before_accept(self)
+        net._clock.later(back, self._answered)
+
+    def _answered(self) -> None:
+        if not self.dead:
+            self.connected = True
+            self._heard_at = self.net._clock.now
+            self.keep_alive()
+            self.wake_writer()
+            self._tell_packet_watchers("just after it is made")
+
+    # --- what the program does -------------------------------------------------------------------------------------
+
+    @property
+    def readable(self) -> bool:
+        """See `Waitable`."""
+        return bool(self._buffer) or self.read_ended or self.dead or self._reads_no_more
+
+    @property
+    def over(self) -> bool:
+        """Whether the system has no connection any more. There may still be something to read."""
+        return self.dead or (self.write_ended and self.read_ended and not self._in_flight)
+
+    def events(self) -> int:
+        """See `Waitable`."""
+        at_end = self.dead or self.read_ended or self._reads_no_more
+        hung_up = self.dead or (at_end and self.write_ended)
+        found = select.POLLRDHUP * at_end | select.POLLHUP * hung_up | select.POLLERR * bool(self.error)
+        return super().events() | found
+
+    @property
+    def writable(self) -> bool:
+        """See `Waitable`. As in Linux, a third of the room has to be free."""
+        if self.dead or self.write_ended:
+            return True
+        return self.connected and 3 * (self.window - self.unread) >= self.window
+
+    @property
+    def window(self) -> int:
+        """How much may be on its way or unread at the other side."""
+        sending = self.options.number(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
+        return sending + (BUFFER_BYTES if self.peer is None else self.peer.options.receive_bytes)
+
+    def _raise_error(self) -> None:
+        if self.error:
+            code, self.error = self.error, 0
+            fail(code)
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        """Take as much as there is room for; how much that was."""
+        self._raise_error()
+        if self.dead or self.write_ended:
+            fail(errno.EPIPE)
+        if not self.connected:
+            would_block()
+        room = self.window - self.unread
+        if room <= 0:
+            would_block()
+        taken = bytes(data if len(data) <= room else data[:room])
+        if taken and not self.swallowed:
+            self.host.watcher.sending()
+            self.unread += len(taken)
+            self.has_sent = True
+            self.net._carried[self.host.name, self._other.host.name] += len(taken)
+            self._send_data(taken)
+            if not self._probes_window and self.unread > self._other.options.receive_bytes:
+                self._watch_window()
+            self.host.watcher.sent()
+        return len(taken)
+
+    def _send_data(self, data: bytes) -> None:
+        if data[:2] == b"\x16\x03" and not self._tls:
+            self._tls = True
+        split = self.net._between(self.host, self._other.host).split
+        if split and self.net._rng.random() < split and len(data) > 1:
+            cut = 1 + int((len(data) - 1) * self.net._rng.random())
+            self._transmit(data[:cut])
+            data = data[cut:]
+        self._transmit(data)
+
+    def recv(self, most: int, *, peek: bool = False) -> bytes:
+        """What has arrived, `most` bytes at the most; nothing at the end."""
+        if not self._buffer:
+            if not self.read_ended:  # the end of the data comes before a later error
+                self._raise_error()
+            return b"" if self.readable else would_block()
+        if peek:
+            return b"".join(self._buffer)[:most]
+        parts: list[bytes] = []
+        left = most
+        while self._buffer and left:
+            part = self._buffer.popleft()
+            if len(part) > left:
+                self._buffer.appendleft(part[left:])
+                part = part[:left]
+            left -= len(part)
+            parts.append(part)
+        self._other.was_read(most - left)
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    def was_read(self, size: int) -> None:
+        """The other program has read so much of what this one wrote."""
+        if self._silent_since is not None:
+            self._read_meanwhile += size  # this side cannot know it yet
+            return
+        self.unread -= size
+        self._read_at = self.net._clock.now
+        if self.has_writer and self.writable:
+            self.net._clock.later(self.net._delay(self._other.host, self.host), self._has_room)
+
+    def _has_room(self) -> None:
+        if self.writable:
+            self.wake_writer()
+
+    def shut_down_writing(self) -> None:
+        """Send the end of the data."""
+        if not self.write_ended and not self.dead:
+            self.write_ended = True
+            self._transmit(FIN)
+            self.wake_writer()
+
+    def shut_down_reading(self) -> None:
+        """Wait for nothing more."""
+        self._reads_no_more = True
+        self.wake_reader()
+
+    def close(self) -> None:
+        """As the kernel does it, also for a program that was killed: what was written still arrives, then comes the end of
+        the data. If the program has not read everything, the other side gets a reset instead."""
+        if self.closed:
+            return
+        self.closed = True
+        self.wake_for_close()
+        if self.peer is None or self._buffer or self.options.reset_on_close:
+            self.abort()
+        elif not self.dead:
+            if not self.read_ended:
+                self.host.keep_port_busy(self.local[1])
+            self.shut_down_writing()
+        self._forget_if_over()
+
+    def abort(self) -> None:
+        """End the connection with a reset."""
+        if not self.dead:
+            self.dead = self.closed = True
+            if self.peer is not None:
+                self._drop_unsent()
+                self._transmit(RESET)
+        self._forget_if_over()
+
+    def vanish(self, *, sent_arrives: bool = False) -> None:
+        """The host lost power: the other side hears nothing more. With `sent_arrives`, the packets have left it already."""
+        self.gone = self.dead = self.closed = True
+        if not sent_arrives:
+            self._in_flight.clear()
+            self._epoch += 1
+        self._drop_unsent()
+
+    def silence(self, *, full_buffer: bool) -> None:
+        """Drop every packet that this side of the connection sends from now on. With `full_buffer`, its send buffer also
+        counts as full, as if the program had written all that fits."""
+        self._silenced = True
+        if full_buffer and self.connected and not self.dead:
+            self.unread = max(self.unread, self.window)
+            self._wait_for_answer()
+
+    def fail(self, code: int) -> None:
+        """The connection is over, by no wish of the program. What has arrived can still be read."""
+        if not self.dead:
+            self.dead = True
+            self.error = code
+            self._in_flight.clear()
+            self._epoch += 1
+            self._drop_unsent()
+            self.wake_reader()
+            self.wake_writer()
+            self._forget_if_over()
+
+    def _drop_unsent(self) -> None:
+        """Discard the data that this side had written but not yet sent when it died. That is whatever does not fit into the
+        other side's receive buffer."""
+        if (peer := self.peer) is None or self.unread <= (room := peer.options.receive_bytes):
+            return
+        for packets in (peer._buffer, self._in_flight):
+            for _ in range(len(packets)):
+                packet = packets.popleft()
+                if room > 0:
+                    packets.append(packet if packet is FIN or packet is RESET else packet[:room])
+                room -= 0 if packet is FIN or packet is RESET else len(packet)
+        peer.read_ended &= room >= 0
+
+    def _forget_if_over(self) -> None:
+        if self.closed and (self.dead or (self.write_ended and self.read_ended)):
+            self.host.ends.pop(self, None)
+
+    # --- packets -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _other(self) -> End:
+        assert self.peer is not None, "a connection that has no other side yet"
+        return self.peer
+
+    def _transmit(self, packet: bytes) -> None:
+        if self.swallowed:
+            return
+        pieces, size = [packet], TLS_BLOCK_BYTES if self._tls else PIECE_BYTES
+        if len(packet) > size and self.net._between(self.host, self._other.host).bytes_per_s != float("inf"):
+            pieces = [packet[at : at + size] for at in range(0, len(packet), size)]
+        for piece in pieces:
+            self._in_flight.append(piece)
+            if not self._stalled:
+                self._fly(piece)
+
+    def _fly(self, packet: bytes) -> None:
+        net, target = self.net, self._other.host
+        size = len(packet) // TLS_BLOCK_BYTES * TLS_BLOCK_BYTES if self._tls else len(packet)
+        now = net._clock.now
+        self._due = max(self._due, now + net._delay(self.host, target, size))
+        lost = net._loses(self.host, target)
+        net._clock.later(self._due - now, partial(self._arrive, self._epoch, lost))
+
+    def _arrive(self, epoch: int, lost: bool) -> None:
+        """The next packet reaches the other host, if nothing is in its way."""
+        net, peer = self.net, self._other
+        if net._packet_watchers and epoch == self._epoch and self._in_flight:
+            when = f"before {self._name_of(self._in_flight[0])} from {self.host.name} arrives"
+            self._tell_packet_watchers(when, is_arriving=True)
+        if epoch != self._epoch or not self._in_flight:
+            return
+        if lost or self._silenced or not peer.host.power.up or not net._reaches(self.host, peer.host):
+            if self._in_flight[0] is RESET:  # is sent once
+                self._in_flight.clear()
+            else:
+                self._stalled = True
+                self._epoch += 1
+                self._wait_for_answer()
+            return
+        if net._intercepts_data is not None and self._next_is_readable_data() and net._intercepts_data(self):
+            return
+        self._deliver(self._in_flight.popleft())
+
+    def _next_is_readable_data(self) -> bool:
+        packet, peer = self._in_flight[0], self._other
+        return packet is not FIN and packet is not RESET and not peer.dead and not peer.closed
+
+    def _deliver(self, packet: bytes) -> None:
+        net, peer = self.net, self._other
+        if peer.gone or (peer.dead and packet is not RESET):
+            peer.answer_with_reset()
+            return
+        size = b"" if self._tls or packet is FIN or packet is RESET else b"%d" % len(packet)
+        kind = "end" if packet is FIN else "reset" if packet is RESET else "data"
+        net._trace.add(kind, net._clock.now, self.label, peer.label, size)
+        peer.take(packet)
+        if not net._reaches(peer.host, self.host):
+            self._wait_for_answer()
+        else:
+            self._heard_at = net._clock.now
+        if net._packet_watchers:
+            self._tell_packet_watchers(f"just after {self._name_of(packet)} from {self.host.name} has arrived")
+
+    @staticmethod
+    def _name_of(packet: bytes) -> str:
+        return "the end of the data" if packet is FIN else "a reset" if packet is RESET else "data"
+
+    def take(self, packet: bytes) -> None:
+        """A packet of the other side has arrived."""
+        self._heard_at = self.net._clock.now
+        if packet is RESET:
+            self.was_reset()
+        elif packet is FIN:
+            self.read_ended = True
+            self.wake_reader()
+            self._forget_if_over()
+        elif self.closed:
+            self.dead = True
+            self._drop_unsent()
+            self.answer_with_reset()
+            self._forget_if_over()
+        elif self.write_ended and self._reads_no_more:
+            self.fail(errno.ECONNRESET)
+            self.answer_with_reset()
+        else:
+            self._buffer.append(packet)
+            self.wake_reader()
+
+    def was_reset(self) -> None:
+        """Handle the arrival of a TCP reset: fail this side with the error that Linux would give in its state."""
+        if self.over:
+            self.fail(0)
+        elif self.peer is None:
+            self.fail(errno.ECONNREFUSED)
+        else:
+            self.fail(errno.EPIPE if self.read_ended and not self.write_ended else errno.ECONNRESET)
+
+    def answer_with_reset(self) -> None:
+        """Tell the other side that nobody here has this connection."""
+        other = self._other
+
+        def arrives() -> None:
+            if self.net._reaches(self.host, other.host) and not self.swallowed and not self._silenced:
+                self.net._trace.add("reset", self.net._clock.now, self.label, other.label)
+                other.was_reset()
+
+        self.net._clock.later(self.net._delay(self.host, other.host), arrives)
+
+    # --- faults inside a packet --------------------------------------------------------------------------------------
+
+    def first_parts(self) -> list[tuple[int, str]]:
+        """Return the parts of the next packet after which a sweep strikes, each as the end of a slice and in words.
+
+        One ends in a message's header, and one in its body."""
+        if not self.net._between(self.host, self._other.host).split:
+            return []
+        header, body = (1, "only the first byte"), (-1, "all but the last byte")
+        if self._tls:  # no part of a record can be read, and its size must not matter: see `TLS_BLOCK_BYTES`
+            return [body]
+        return [header, body][: len(self._in_flight[0]) - 1]
+
+    def stall_after(self, size: int) -> None:
+        """Deliver `[:size]` of the next packet now, and hold back all that follows until `send_stalled`."""
+        packet = self._in_flight[0]
+        self._in_flight[0] = packet[size:]
+        self._stalled = True
+        self._epoch += 1
+        if part := packet[:size]:
+            self._deliver(part)
+
+    def drop_stalled_data(self) -> None:
+        """Forget the data that is held back, as if the program had never written it."""
+        self.unread -= sum(len(packet) for packet in self._in_flight if packet is not FIN and packet is not RESET)
+        self._in_flight = deque(packet for packet in self._in_flight if packet is FIN or packet is RESET)
+
+    def send_stalled(self) -> None:
+        """Send the packets that are held back, if there are any."""
+        if self._stalled:
+            self._stalled = False
+            for packet in self._in_flight:
+                self._fly(packet)
+
+    # --- what is not answered ----------------------------------------------------------------------------------------
+
+    def _is_answered_by(self, target: Ports) -> bool:
+        """Return whether a packet of this connection would reach the host `target` now, and its answer would come back."""
+        reaches = self.net._reaches
+        return not self._silenced and target.power.up and reaches(self.host, target) and reaches(target, self.host)
+
+    def _wait_for_answer(self) -> None:
+        if self._silent_since is None:
+            self._silent_since = self.net._clock.now
+            self._pause_s = RESEND_S[0]
+            self.net._clock.later(min(self._pause_s, self.options.give_up_s), self._send_again)
+
+    def _send_again(self) -> None:
+        if self.dead or self._silent_since is None:
+            return
+        net, peer = self.net, self._other
+        silent_s = net._clock.now - self._silent_since
+        if not self._is_answered_by(peer.host) or net._loses(self.host, peer.host):
+            if silent_s >= self.options.give_up_s - 1e-6:
+                self.fail(errno.ETIMEDOUT)
+                return
+            self._pause_s = min(2 * self._pause_s, RESEND_S[1])
+            net._clock.later(min(self._pause_s, self.options.give_up_s - silent_s), self._send_again)
+            return
+        self._silent_since = None
+        size, self._read_meanwhile = self._read_meanwhile, 0
+        self.was_read(size)
+        if self._stalled:
+            self.send_stalled()
+        elif peer.dead:  # the data had arrived before that, but not its acknowledgement
+            peer.answer_with_reset()
+
+    def _watch_window(self) -> None:
+        """Begin to probe the other side's receive window until it opens, as Linux does when more is written than that
+        side's buffer holds."""
+        self._probes_window, self._read_at = True, self.net._clock.now
+        self.net._clock.later(RESEND_S[0], self._probe_window)
+
+    def _probe_window(self) -> None:
+        peer, now = self._other, self.net._clock.now
+        if self.dead or self.unread <= peer.options.receive_bytes:
+            self._probes_window = False
+            return
+        if not self._is_answered_by(peer.host):
+            self._wait_for_answer()
+        elif peer.dead:
+            peer.answer_with_reset()
+        elif sum(map(len, peer._buffer)) < peer.options.receive_bytes:  # the link is slow, and the window is open
+            self._read_at = now
+        closed_s = now - self._read_at
+        if (left_s := self.options.user_timeout_s - closed_s) < 1e-6:
+            self.fail(errno.ETIMEDOUT)
+        else:
+            self.net._clock.later(min(closed_s + RESEND_S[0], RESEND_S[1], left_s), self._probe_window)
+
+    def keep_alive(self) -> None:
+        """Ask an idle other side whether it is still there, if the program has set SO_KEEPALIVE."""
+        self._prober += 1
+        if self.connected and self.options.get((socket.SOL_SOCKET, socket.SO_KEEPALIVE)):
+            self._probes = 0
+            self._probe(self._prober)
+
+    def _probe(self, prober: int) -> None:
+        if prober != self._prober or self.dead or self.closed:
+            return
+        net, peer, options = self.net, self._other, self.options
+        idle_s = options.number(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 7200)
+        quiet_s = net._clock.now - self._heard_at
+        if quiet_s < idle_s - 1e-6:
+            self._probes = 0
+            net._clock.later(idle_s - quiet_s, partial(self._probe, prober))
+            return
+        if self._silent_since is not None:  # Linux sends no probes while data waits for its acknowledgement
+            net._clock.later(idle_s, partial(self._probe, prober))
+            return
+        if self._is_answered_by(peer.host):
+            if peer.dead:
+                peer.answer_with_reset()
+            self._heard_at = net._clock.now
+            self._probe(prober)
+            return
+        limit_ms = options.get((socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 0)
+        too_many = self._probes >= options.number(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 9)
+        if (self._probes and quiet_s * 1000 >= limit_ms) if limit_ms else too_many:
+            self.fail(errno.ETIMEDOUT)
+            return
+        self._probes += 1
+        pause_s = options.number(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 75)
+        net._clock.later(pause_s, partial(self._probe, prober))

@@ -1,0 +1,130 @@
+"""UDP between simulated hosts: datagrams that may be lost, arrive twice or overtake each other (`links.LinkConditions`)."""
+
+from __future__ import annotations
+
+import errno
+import select
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING
+
+from shardkv.tools.testkit.world.base.current import fail
+from shardkv.tools.testkit.world.net.waiting import ANYWHERE, Waitable, would_block
+
+if TYPE_CHECKING:
+    from shardkv.tools.testkit.world.net.links import Address
+    from shardkv.tools.testkit.world.net.ports import Ports
+
+MOST_BYTES, MOST_BYTES_IPV6 = 65507, 65527
+"""The longest datagram."""
+LOOPBACK_S = 0.00002
+"""How long a datagram takes from a host to itself. It is always the same, so that none overtakes another."""
+UNREAD_BYTES = 208 << 10
+"""Datagrams above this are dropped while the program does not read."""
+
+
+class UdpPort(Waitable):
+    """A UDP socket's side of the network. `remote` is set once it is connected: then only that side is heard."""
+
+    def __init__(self, host: Ports) -> None:
+        super().__init__()
+        self.host = host
+        self.net = host.net
+        self.local: Address = ("0.0.0.0", 0)
+        self.remote: Address | None = None
+        self.error = 0
+        self.closed = False
+        self.write_ended = self.read_ended = False
+        """The program has shut that down."""
+        self._unread: deque[tuple[bytes, Address]] = deque()
+        self._unread_bytes = 0
+
+    @property
+    def readable(self) -> bool:
+        """See `Waitable`."""
+        return bool(self._unread or self.error or self.read_ended)
+
+    def events(self) -> int:
+        """See `Waitable`."""
+        found = select.POLLIN * bool(self._unread or self.read_ended) | select.POLLRDHUP * self.read_ended
+        found |= select.POLLHUP * (self.read_ended and self.write_ended) | select.POLLERR * bool(self.error)
+        return found | select.POLLOUT
+
+    def connect(self, remote: Address) -> None:
+        """Hear only this side. A port for all addresses of its host now has the one that leads there."""
+        if self.local[0] in ANYWHERE:
+            self.local = self.host.address_towards(remote[0]), self.local[1]
+        self.remote = remote
+
+    def send(self, data: bytes, target: Address) -> int:
+        """Send one datagram. Nobody says whether it arrives."""
+        if self.closed:
+            fail(errno.EBADF)
+        if target[1] == 0:
+            fail(errno.EINVAL)
+        if len(data) > (MOST_BYTES_IPV6 if ":" in target[0] else MOST_BYTES):
+            fail(errno.EMSGSIZE)
+        self._raise_error()
+        if self.write_ended:
+            fail(errno.EPIPE)
+        net, host = self.net, self.net._host_at(target[0], self.host)
+        ip = self.local[0] if self.local[0] not in ANYWHERE else self.host.address_towards(target[0])
+        source = (ip, self.local[1])
+        self.host.has_connected |= host is not self.host
+        self.host.watcher.sending()
+        copies = 2 if self._twice(host) else 1
+        for _ in range(copies):
+            if not net._loses(self.host, host) and net._reaches(self.host, host):
+                delay_s = LOOPBACK_S if host is self.host else net._delay(self.host, host, len(data))
+                net._clock.later(delay_s, partial(self._arrive, host, target, source, data))
+        self.host.watcher.sent()
+        return len(data)
+
+    def _twice(self, host: Ports) -> bool:
+        share = self.net._between(self.host, host).duplicate
+        return share > 0.0 and self.net._rng.random() < share
+
+    def _arrive(self, host: Ports, target: Address, source: Address, data: bytes) -> None:
+        net = self.net
+        if not host.power.up or not net._reaches(self.host, host):
+            return
+        port = host.udp_port_at(target)
+        names = f"{self.host.name}:{source[1]}", f"{host.name}:{target[1]}"
+        net._trace.add("datagram", net._clock.now, *names, b"%d" % len(data))
+        if port is not None and port.remote in (None, source):
+            port.take(data, source)
+        elif self.remote == target and net._reaches(host, self.host):  # only a connected socket is told
+            net._clock.later(net._delay(host, self.host), self._refused)
+
+    def _refused(self) -> None:
+        if not self.closed:
+            self.error = errno.ECONNREFUSED
+            self.wake_reader()
+
+    def take(self, data: bytes, source: Address) -> None:
+        """A datagram has arrived."""
+        if self._unread_bytes + len(data) <= UNREAD_BYTES:
+            self._unread.append((data, source))
+            self._unread_bytes += len(data)
+            self.wake_reader()
+
+    def recv(self, *, peek: bool = False) -> tuple[bytes, Address]:
+        """The next datagram, whole, and who sent it."""
+        self._raise_error()
+        if not self._unread:
+            would_block()
+        if peek:
+            return self._unread[0]
+        data, source = self._unread.popleft()
+        self._unread_bytes -= len(data)
+        return data, source
+
+    def _raise_error(self) -> None:
+        if self.error:
+            code, self.error = self.error, 0
+            fail(code)
+
+    def close(self) -> None:
+        """Nothing is sent or taken any more."""
+        self.closed = True
+        self.wake_for_close()

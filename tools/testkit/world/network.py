@@ -1,0 +1,168 @@
+"""The network as a test sees it: hosts by their names, cuts between them, and faults of their connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from random import Random
+from typing import Literal
+
+from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partitioned
+from shardkv.tools.testkit.world.base.seeds import Trace
+from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
+from shardkv.tools.testkit.world.host import Host
+from shardkv.tools.testkit.world.net import breaking
+from shardkv.tools.testkit.world.net.links import LinkConditions, Links
+from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.tcp import End
+
+
+class Network(Links):
+    """All links. Hosts are given by their names; a name that is no host raises `ValueError`.
+
+    `conditions` hold for every pair of hosts that has none of its own in `links`, where a key is (source, target).
+    """
+
+    def __init__(
+        self,
+        rng: Random,
+        clock: VirtualClock,
+        trace: Trace,
+        conditions: LinkConditions,
+        note: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        super().__init__(rng, clock, trace, conditions)
+        self.hosts: dict[str, Host] = {}
+        self._blocked = CutLinks()
+        self._note = note
+        self._has_broken = False
+        """This is true once a fault of connections has actually hit a connection."""
+
+    def cut(self, links: Iterable[Link]) -> set[Link]:
+        """Let nothing pass on these links, each from one host to another. Returns those that were open, for `mend`."""
+        new = self._blocked.cut((self._known(source), self._known(target)) for source, target in links)
+        if new:
+            self._note(f"cut: {describe(new)}")
+        return new
+
+    def mend(self, links: Iterable[Link]) -> None:
+        """Open these links again."""
+        if closed := self._blocked.mend((self._known(source), self._known(target)) for source, target in links):
+            self._note(f"open again: {describe(closed)}")
+
+    def block(self, source: str, target: str) -> None:
+        """Packets from one host to another disappear. The other direction stays as it is."""
+        self.cut([(source, target)])
+
+    def unblock(self, source: str, target: str) -> None:
+        """Let packets from one host to another pass again."""
+        self.mend([(source, target)])
+
+    def isolate(self, name: str) -> None:
+        """Cut a host off from all hosts that exist now, in both directions."""
+        self.cut(between([self._known(name)], self.hosts))
+        self._blocked.isolated[name] = frozenset(self.hosts)
+
+    def rejoin(self, name: str) -> None:
+        """Remove all cuts between a host and others, and end its `make_unreachable` and `fail_lookups`."""
+        self.mend(self._blocked.of_host(self._known(name)))
+        self._end_unreachable(name)
+        self._end_failing_lookups(name)
+
+    def partition(self, *sides: Iterable[str], others: Literal["connected", "cut"] = "connected") -> None:
+        """Cut the links between hosts of different sides. Earlier cuts end.
+
+        A host that is on no side, such as the test's own, still reaches all. With `others="cut"` it reaches nobody.
+        """
+        links = partitioned(map(self._all_known, sides), self.hosts, others)
+        self._blocked.clear()
+        self.cut(links)
+
+    def heal(self) -> None:
+        """Remove all cuts, and end each `make_unreachable` and `fail_lookups`."""
+        self.mend(set(self._blocked))
+        for name in self.hosts:
+            self._end_unreachable(name)
+            self._end_failing_lookups(name)
+
+    def reset(self, name: str, other: str | None = None) -> int:
+        """Reset the open TCP connections to and from a host, or only those with `other`. Returns how many there were.
+
+        Both sides get `ConnectionResetError`, and the data on its way is lost."""
+        return self._break_all("reset", name, other)
+
+    def silence(self, name: str, other: str | None = None, *, full_buffers: bool = False) -> int:
+        """Drop all further packets of the open TCP connections to and from a host, or only of those with `other`. Returns
+        how many there were. New connections work.
+
+        With `full_buffers`, neither side has room to write any more."""
+        return self._break_all("clogged-links" if full_buffers else "silent-links", name, other)
+
+    def make_unreachable(self, name: str) -> None:
+        """Fail the open and new TCP connections to and from a host with `EHOSTUNREACH`, and drop its datagrams, until
+        `rejoin` or `heal`."""
+        self._unreachable.add(self._known(name))
+        self._note(f"{name} is unreachable")
+        self._break_all("unreachable", name)
+
+    def fail_lookups(self, name: str) -> None:
+        """Raise `socket.gaierror` in other hosts that look up this host's name, until `rejoin` or `heal`."""
+        self._unresolvable.add(self._known(name))
+        self._note(f"lookups of {name} fail")
+
+    def _end_unreachable(self, name: str) -> None:
+        if name in self._unreachable:
+            self._unreachable.remove(name)
+            self._note(f"{name} is reachable again")
+
+    def _end_failing_lookups(self, name: str) -> None:
+        if name in self._unresolvable:
+            self._unresolvable.remove(name)
+            self._note(f"lookups of {name} work again")
+
+    def _break_all(self, kind: str, name: str, other: str | None = None) -> int:
+        """Break each open connection of this host, also if only one side still knows it. Returns how many there were."""
+        names, found = set(self._all_known([name, other or name])), dict[End, None]()
+        for end in (end for host in self._ports.values() for end in host.ends):
+            pair = {end.host.name, end.far_host.name}
+            is_chosen = name in pair if other is None else names == pair
+            if is_chosen and breaking.can_break(end, kind) and end.peer not in found:
+                found[end] = None
+        for end in found:
+            self._break(end, kind)
+        return len(found)
+
+    def _break(self, end: End, kind: str) -> None:
+        self._has_broken = True
+        self._note(breaking.describe(end, kind))
+        breaking.break_connection(end, kind)
+
+    def reaches(self, source: Host, target: Host) -> bool:
+        """Whether a packet may pass now, as far as cuts go."""
+        return not self._blocked or self._blocked.passes(source.name, target.name)
+
+    def _reaches(self, source: Ports, target: Ports) -> bool:
+        if self._unreachable and self._has_no_route(source, target):
+            return False
+        return self.reaches(self.hosts[source.name], self.hosts[target.name])  # a test may have replaced that method
+
+    def _swallow(self, source: str, target: str) -> None:
+        """The open connections pass nothing more from one host to another, and neither kernel notices: as behind a proxy
+        that has lost its far side. New connections work."""
+        self._note(f"the connections from {source} to {target} swallow their bytes")
+        for end in self.hosts[self._known(source)]._ports.ends:
+            if end.peer is not None and end.peer.host.name == self._known(target):
+                end.swallowed = True
+
+    def _known(self, name: str) -> str:
+        if name not in self.hosts:
+            hint = "" if isinstance(name, str) else ". Give a host's name, not the host"
+            raise ValueError(f"no host is called {name!r}; there are {', '.join(self.hosts)}{hint}")
+        return name
+
+    def _all_known(self, names: Iterable[str]) -> list[str]:
+        return [self._known(name) for name in ([names] if isinstance(names, str) else names)]
+
+    def _check_links(self) -> None:
+        """`links` may be set before their hosts are made. When the world ends, a name that is still no host is wrong."""
+        for link in self.links:
+            self._all_known(link)

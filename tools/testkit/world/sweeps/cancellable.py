@@ -1,0 +1,119 @@
+"""This module implements `World.cancellable`, with which a test marks a call. A sweep then runs the test many times, and
+cancels the call after another step of its host each time."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Any
+
+import trio
+
+from shardkv.tools.testkit.world.base import hangs
+from shardkv.tools.testkit.world.base.current import HOST, playing, this_host
+from shardkv.tools.testkit.world.base.own_code import calling_line
+from shardkv.tools.testkit.world.sweeps.play import Play
+
+
+class MarkedCalls(trio.abc.Instrument):
+    """The marked blocks that are open in one run of a sweep.
+
+    A deadline can pass when a task is woken but has not run. Its wait then succeeds, and its next `await` raises. On asyncio
+    the wake-up is a callback, and so has a point after it. On Trio, this instrument adds that point.
+    """
+
+    def __init__(self, play: Play) -> None:
+        self.play = play
+        self.open: list[Cancellable] = []
+
+    def on(self, host: str) -> list[Cancellable]:
+        """Return the open blocks of a host."""
+        return [call for call in self.open if call._host.name == host]
+
+    def _beside(self, task: trio.lowlevel.Task) -> list[Cancellable]:
+        host = task.context.get(HOST) if self.open else None
+        return [] if host is None or host.on_asyncio else self.on(host.name)
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        """See `trio.abc.Instrument`."""
+        for call in self._beside(task):
+            call._has_new_wake_up = True
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        """See `trio.abc.Instrument`."""
+        for call in self._beside(task):
+            # Without a wake-up since the host's last step, this point would equal the one after that step.
+            if call._has_new_wake_up and call._is_chosen("when a task is woken but has not run", is_fine=True):
+                call._cancel()
+
+
+class Cancellable:
+    """This context manager marks a block that a sweep may cancel, to test how the code in it copes with cancellation. As
+    with `trio.move_on_after`, the test then goes on after the block.
+
+    Without `calls`, which only a sweep of cancellations has, the block runs undisturbed.
+    """
+
+    def __init__(self, calls: MarkedCalls | None) -> None:
+        self.cancelled = False
+        """This is true if the sweep has cancelled the block. The call in the block may have ended normally all the same."""
+        self._calls = calls
+        self._scope: trio.CancelScope | None = None
+        self._outer_nurseries = 0
+        self._has_new_wake_up = False
+
+    def __enter__(self) -> Cancellable:
+        if self._calls is None:
+            return self
+        self._play, self._host = self._calls.play, this_host()
+        self._line = str(calling_line(sys._getframe(1)))
+        self._play.marked_lines.setdefault(self._line, False)
+        self._calls.open.append(self)
+        self._host.after_a_step.append(self._after_a_step)
+        if playing.loop is None:
+            self._task: Any = trio.lowlevel.current_task()
+            self._outer_nurseries = len(self._task.child_nurseries)
+            self._scope = trio.CancelScope().__enter__()
+            if self._offer("before its first step"):  # a deadline of Trio can have passed already
+                self._cancel()
+        else:
+            self._task = asyncio.current_task()
+            self._earlier_requests = self._task.cancelling()
+        return self
+
+    def _after_a_step(self) -> None:
+        """Offer the moment at which a task of the host has run up to its next wait: a real deadline could pass then."""
+        self._play.marked_lines[self._line] = True
+        self._has_new_wake_up = False
+        if self._is_chosen():
+            self._cancel()
+
+    def _is_chosen(self, when: str = "", *, is_fine: bool = False) -> bool:
+        """Offer a point at which the block waits. Return whether the caller must cancel it."""
+        if not self._play.counts(is_fine=is_fine):  # walking the stack is expensive
+            return False
+        where = hangs.awaiting(self._task, self._outer_nurseries)
+        return self._offer(f"{where}, {when}" if when else where, is_fine=is_fine)
+
+    def _offer(self, where: str, *, is_fine: bool = False) -> bool:
+        if is_chosen := bool(self._play.offer(self._host.name, f" {where}", ("cancel",), is_fine=is_fine)):
+            self._play.tell(f"a marked call on {self._host.name} is cancelled {where}")
+        return is_chosen
+
+    def _cancel(self) -> None:
+        assert self._calls is not None
+        if self in self._calls.open:  # a part of a packet may have been all that it waited for
+            self.cancelled = True
+            (self._scope or self._task).cancel()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: Any) -> bool | None:
+        __tracebackhide__ = True
+        if self._calls is None:
+            return False
+        self._calls.open.remove(self)
+        self._host.after_a_step.remove(self._after_a_step)
+        if self._scope is not None:
+            return self._scope.__exit__(kind, error, traceback)
+        # As in `asyncio.timeout`, the exception goes on if somebody else has cancelled the task, too.
+        is_ours = self.cancelled and self._task.uncancel() <= self._earlier_requests
+        return is_ours and isinstance(error, asyncio.CancelledError)

@@ -1,0 +1,55 @@
+"""Exceptions of hosts that react to a sweep's fault after the test has returned.
+
+By then the test may have closed a file or a channel that they use. So only a network error fails the run.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import ssl
+from asyncio import IncompleteReadError
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from shardkv.tools.testkit.world.base.current import HostDown
+from shardkv.tools.testkit.world.sweeps.play import Play
+
+NETWORK_ERRORS = (ConnectionError, IncompleteReadError, socket.gaierror, ssl.SSLError)
+"""Memory channels raise `BrokenResourceError` too, so it counts only through its cause."""
+NETWORK_ERRNOS = (errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTUNREACH, errno.ENETUNREACH)
+STOPS = (trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
+
+
+async def run_excusing_late_errors(play: Play, host: str, program: Callable[[], Awaitable[object]]) -> None:
+    """Run a host's program, and turn an exception that the test's end may have caused into a remark."""
+    __tracebackhide__ = True
+    try:
+        await program()
+    except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
+        if not play.hosts_are_reacting:
+            raise
+        members = _members(error)
+        if any(isinstance(member, STOPS) for member in members) or _is_from_network(error, set()):
+            raise
+        play.late_remark = play.late_remark or (
+            f"{host} raised {members[0]!r:.200} after the test had returned "
+            "(to make that a failure, wait a moment before the test ends)"
+        )
+
+
+def _members(error: BaseException) -> list[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        return [member for inner in error.exceptions for member in _members(inner)]
+    return [error]
+
+
+def _is_from_network(error: BaseException | None, seen: set[int]) -> bool:
+    if error is None or id(error) in seen:  # causes can form a cycle
+        return False
+    seen.add(id(error))
+    if isinstance(error, NETWORK_ERRORS) or (isinstance(error, OSError) and error.errno in NETWORK_ERRNOS):
+        return True
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return any(_is_from_network(inner, seen) for inner in (error.__cause__, *members))

@@ -1,0 +1,168 @@
+"""The points of a sweep that lie on the network, and the faults that it injects there.
+
+A packet is divided only in the run that strikes inside it. So looking for those points changes nothing in the other runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Protocol
+
+from shardkv.tools.testkit.world.net import breaking
+from shardkv.tools.testkit.world.net.links import Links
+from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.tcp import End
+from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
+from shardkv.tools.testkit.world.sweeps.play import ONLY_BY_NAME, PAUSE_S, Play
+
+IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
+UNWRITTEN = "The sweep dropped data that the host had written. What the host did after that write is not undone."
+READ_S = 0.001
+"""By this time a program has seen a packet, even on an asyncio loop that wakes up late."""
+
+
+class Processes(Protocol):
+    """The methods of `Host` with which a sweep stops its programs."""
+
+    _running: bool
+    paused: bool
+
+    def restart(self) -> None:
+        """Kill the programs, and start them again."""
+
+    def pause(self) -> None:
+        """Stop the programs."""
+
+    def resume(self) -> None:
+        """Let the programs continue."""
+
+
+class PacketPoints:
+    """The packets and lookups of one run, as points for the kinds of fault that `play` asks for."""
+
+    def __init__(self, play: Play, net: Links, hosts: Mapping[str, Processes], marked: MarkedCalls) -> None:
+        self._play, self._net, self._hosts, self._marked = play, net, hosts, marked
+        self._breaks = tuple(kind for kind in breaking.EFFECTS if kind in play.kinds)
+        self._stops = tuple(kind for kind in ONLY_BY_NAME if kind in play.kinds)
+
+    def watch(self) -> None:
+        """Attach to the network."""
+        if self._breaks or self._stops:
+            self._net._packet_watchers.append(self._between_packets)
+        if self._breaks or self._stops or "cancel" in self._play.kinds:
+            self._net._intercepts_data = self._at_data
+        if "reset" in self._breaks:
+            self._net._before_accept = self._before_accept
+        if "dns-error" in self._play.kinds:
+            self._net._fails_lookup = self._at_a_lookup
+
+    # --- where the points are ------------------------------------------------------------------------------------------
+
+    def _at_a_lookup(self, asker: Ports, target: Ports) -> bool:
+        host = self._swept_one(target, asker)
+        if fails := bool(host and self._play.offer(host, f" at a lookup of {target.name}", ("dns-error",))):
+            self._play.tell(f"a lookup of {target.name} by {asker.name} fails")
+        return fails
+
+    def _before_accept(self, end: End) -> None:
+        if kind := self._offer_break(end, ("reset",), "before it is accepted", is_fine=True):
+            breaking.break_connection(end, kind)
+
+    def _between_packets(self, end: End, when: str, is_arriving: bool) -> None:
+        if self._play.struck:
+            return
+        if kind := self._offer_break(end, self._breaks, when):
+            breaking.break_connection(end, kind)
+        if is_arriving:  # a kill or a pause stops no packet, so the point after its arrival is enough
+            return
+        for host in (end.host, end.far_host):
+            if kind := self._offer_stop(host, end, when):
+                self._stop(host, kind)
+
+    def _at_data(self, sender: End) -> bool:
+        """Offer the points of the data that is about to arrive. Return whether a fault has taken over its delivery."""
+        if self._play.struck:
+            return False
+        data = f"data from {sender.host.name}"
+        if self._stops_sender(sender, 0, f"when {data} is about to be written"):
+            return True
+        for size, part in sender.first_parts():
+            when = f"when {part} of {data} has arrived"
+            for strikes in (self._breaks_inside, self._stops_sender, self._cancels_reader):
+                if strikes(sender, size, when):
+                    self._play.advice.append(IN_PARTS)
+                    return True
+        return False
+
+    def _swept_one(self, *hosts: Ports) -> str:
+        names = [host.name for host in hosts if host.name in (self._play.hosts or self._play.made)]
+        self._play.active.update(names)
+        return names[0] if names else ""
+
+    # --- broken connections and cancellations --------------------------------------------------------------------------
+
+    def _offer_break(self, end: End, kinds: tuple[str, ...], when: str, *, is_fine: bool = False) -> str:
+        """Return how the caller must break the connection now, or ""."""
+        kinds = tuple(kind for kind in kinds if breaking.can_break_at_a_packet(end, kind))
+        if not kinds or not (host := self._swept_one(end.host, end.far_host)):
+            return ""
+        if kind := self._play.offer(host, f" {when}", kinds, is_fine=is_fine):
+            self._play.tell(f"{breaking.describe(end, kind)}, {when}")
+        return kind
+
+    def _breaks_inside(self, sender: End, size: int, when: str) -> bool:
+        if kind := self._offer_break(sender, self._breaks, when, is_fine=True):
+            sender.stall_after(size)
+            breaking.break_connection(sender, kind)
+            sender.send_stalled()  # on a silent connection it gets lost, and TCP begins to wait
+        return bool(kind)
+
+    def _cancels_reader(self, sender: End, size: int, when: str) -> bool:
+        for call in self._marked.on(sender.far_host.name):
+            if call._is_chosen(when, is_fine=True):
+                sender.stall_after(size)
+                self._net._clock.later(READ_S, call._cancel)
+                self._net._clock.later(READ_S, sender.send_stalled)
+                return True
+        return False
+
+    # --- kills and pauses ----------------------------------------------------------------------------------------------
+
+    def _offer_stop(self, host: Ports, end: End, when: str, *, is_fine: bool = False) -> str:
+        """Return how the caller must stop the programs of `host` now, or ""."""
+        if not self._stops or end.host is end.far_host or host.name not in self._play.made:
+            return ""
+        processes = self._hosts[host.name]
+        if not processes._running or processes.paused or not self._swept_one(host):
+            return ""
+        if kind := self._play.offer(host.name, f" {when}", self._stops, is_fine=is_fine):
+            effect = "is killed and restarted" if kind == "kill" else f"is paused for {PAUSE_S:g} s"
+            other = end.far_host if host is end.host else end.host
+            self._play.tell(f"{host.name} {effect}, at its connection with {other.name}, {when}")
+        return kind
+
+    def _stops_sender(self, sender: End, size: int, when: str) -> bool:
+        """Offer to stop the sender as if it had written only `size` bytes of the data that is on its way."""
+        if not (kind := self._offer_stop(sender.host, sender, when, is_fine=size != 0)):
+            return False
+        sender.stall_after(size)
+        if kind == "kill":
+            sender.drop_stalled_data()
+            self._play.advice.append(UNWRITTEN)
+        self._stop(sender.host, kind, afterwards=sender.send_stalled)
+        return True
+
+    def _stop(self, host: Ports, kind: str, afterwards: Callable[[], None] = lambda: None) -> None:
+        processes = self._hosts[host.name]
+        if kind == "kill":
+            processes.restart()
+            afterwards()
+        else:
+            processes.pause()
+            self._net._clock.later(PAUSE_S, partial(self._end_pause, processes, afterwards))
+
+    def _end_pause(self, processes: Processes, afterwards: Callable[[], None]) -> None:
+        self._play.outlasts_pause = not self._play.has_ended
+        processes.resume()
+        afterwards()

@@ -1,0 +1,378 @@
+"""A fault at every point: a test runs once to find its points, and then again for each point and disk state or kind of fault.
+
+The points take turns, each with its next state. So if the runs are used up, all points have had their first states.
+The fine points get the runs that are left after that.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from shardkv.tools.testkit.powercut.rules import TOO_MUCH
+from shardkv.tools.testkit.world.base.current import HostCrashed
+from shardkv.tools.testkit.world.base.own_code import is_installed, is_tool
+from shardkv.tools.testkit.world.base.seeds import sub_rng
+from shardkv.tools.testkit.world.disk.model import LOSSES
+from shardkv.tools.testkit.world.sweeps.play import KINDS, ONLY_BY_NAME, PAUSE_S, Cut, Play, Point, swept_kinds
+
+MOST_POINTS = 500
+MOST_FAILURES = 20
+RUNS = 1000
+RUNS_PER_POINT = len(LOSSES)
+AFTER_A_FAILURE = 30
+"""How many more states of a point are tried when one has failed. A smaller one may fail, too."""
+UNCAUGHT = (
+    "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
+    "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
+)
+NO_POINT = {
+    "crash": "no program sends anything, or changes a file in its folder",
+    "cancel": "no call inside of `with world.cancellable():` ran",
+    "dns-error": "no host looked up the name of another",
+}
+"""This says, for each kind of fault, why a test may have no point at which to inject it. The kinds that are not listed need
+a connection."""
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Whether pytest-timeout has raised this. It has no class of its own, but calls `pytest.fail`."""
+    innermost = list(traceback.walk_tb(error.__traceback__))[-2:]
+    return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in innermost)
+
+
+class Ending(NamedTuple):
+    """How a run has ended. Without an `error` and not `skipped`, it has passed."""
+
+    error: str = ""
+    skipped: bool = False
+    stops: bool = False
+    """No further run must begin."""
+    cause: str = ""
+    """Equal for errors of one class from one line of the user's code."""
+    is_uncaught_crash: bool = False
+    """The test has not expected the crash at all."""
+
+    @classmethod
+    def of(cls, error: BaseException) -> Ending:
+        """A run has raised this."""
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        name, place = type(error).__name__, ""
+        for frame, line in traceback.walk_tb(error.__traceback__):
+            file = frame.f_code.co_filename
+            if not is_tool(frame.f_globals.get("__name__") or "", file) and not is_installed(file):
+                place = f"{file}:{line}"
+        text = ": ".join([name, *str(error).strip().splitlines()[:1]])
+        return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed))
+
+
+class Cause(NamedTuple):
+    """The smallest of the runs that fail in the same way."""
+
+    play: Play
+    error: str
+    others: int
+    advice: str
+
+    def lines(self) -> Iterator[str]:
+        """For people."""
+        yield self.error
+        yield from (f"  {line}" for line in (*self.play.explanation(), self.advice) if line)
+        if self.others:
+            yield f"  the same failure in {_some(self.others, 'more run')}"
+
+
+def _points_of(play: Play, is_fine: bool) -> list[Point]:
+    return play.fine if is_fine else play.found
+
+
+@dataclass(eq=False)
+class _Point:
+    """The point with this number in the run `before`, and how far its states are tried."""
+
+    before: Play
+    number: int
+    next: Cut | None
+    states: Iterator[Cut] = field(default_factory=lambda: iter(()))
+    tried: list[str] = field(default_factory=list)
+    repeats: bool = False
+    """All its states are tried. What follows differs only in the test's own later power cuts."""
+    loses_later: bool = False
+    failed_at: int = 0
+    skipped: bool = False
+
+    @classmethod
+    def of(cls, before: Play, number: int, is_fine: bool) -> _Point:
+        """Create the point numbered `number` of the run `before`, with the faults to try there. Neighbouring points begin
+        with different kinds of fault, so that each kind is tried early."""
+        kinds = deque(_points_of(before, is_fine)[number - 1].kinds)
+        kinds.rotate(-number)
+        cuts = iter([Cut(number, kind, is_fine=is_fine) for kind in kinds or ["lost"]])
+        return cls(before, number, next(cuts), cuts)
+
+
+@dataclass
+class _Stage:
+    """The points of a test, or those of its recoveries."""
+
+    found: int = 0
+    chosen: list[_Point] = field(default_factory=list)
+    waiting: deque[_Point] = field(default_factory=deque)
+
+    def add(self, plays: Sequence[Play], most: int | None, *, is_fine: bool = False) -> None:
+        points = [(play, number) for play in plays for number in play.numbers(is_fine=is_fine)]
+        self.found += len(points)
+        if most is not None and len(points) > (room := most - len(self.chosen)):
+            points = _sample(points, room, is_fine)
+        new = [_Point.of(play, number, is_fine) for play, number in points]
+        self.chosen += new
+        self.waiting.extendleft(reversed(new))
+
+    def text(self, of: str) -> str:
+        tried = sum(bool(point.tried) and not point.skipped for point in self.chosen)
+        sample = f" (a sample of {len(self.chosen)}, by the seed)" if len(self.chosen) < self.found else ""
+        return f"{tried} of {self.found} points of {of}{sample}"
+
+
+@dataclass
+class Sweep:
+    """All runs of one test. `most` counts for its points, and once more for those of all recoveries; None is no limit.
+    `runs` bounds all runs with a crash; None leaves that to `_bound`."""
+
+    hosts: Sequence[str] = ()
+    recovery: bool = False
+    most: int | None = MOST_POINTS
+    runs: int | None = None
+    kinds: Sequence[str] = ("crash",)
+    """These are the kinds of fault as the test has named them. A kind that it names directly must have a point at which it
+    can be injected; one that comes from a name like "connections" need not."""
+    most_failures: int | None = MOST_FAILURES
+    """It stops when so many points have failed."""
+    failures: list[tuple[Play, Ending]] = field(default_factory=list)
+    problem: str = ""
+    """Why the sweep is worth nothing, whatever the test says."""
+    first: Ending = field(default_factory=Ending)
+    """How the run without a cut has ended."""
+    remarks: list[str] = field(default_factory=list)
+    """For the summary."""
+    gaps: set[str] = field(default_factory=set)
+    _stages: list[_Stage] = field(default_factory=list)
+    _names: Sequence[str] = ()
+    _runs: int = 0
+    _states: int = 0
+    _faults: Counter[str] = field(default_factory=Counter)
+    """This counts how often each kind of fault was tried, other than power cuts."""
+    _failed_points: int = 0
+    _stopped: bool = False
+    _outlasts_a_pause: bool = False
+    _has_late_remark: bool = False
+
+    def run(self, play: Callable[[Play], Ending]) -> None:
+        """`play` runs the test in a new world, to which it attaches its argument."""
+        __tracebackhide__ = True
+        self.first = play(first := Play(self.hosts, kinds=swept_kinds(self.kinds)))
+        if self.first != Ending():
+            return
+        self.gaps |= first.gaps
+        self._names = list(dict.fromkeys(self.hosts or [point.host for point in first.found]))
+        self.problem = _without_points(first) or self._kinds_without_points(first)
+        if self.problem:
+            return
+        self._stages = [_Stage() for _ in range(1 + self.recovery)]
+        most = min(filter(None, (self.most, self.runs)), default=None)
+        for is_fine in (False, True):
+            self._stages[0].add([first], most, is_fine=is_fine)
+            self._try_waiting(most, play)
+        if self._faults["pause"] and not self._outlasts_a_pause and not self.failures:
+            self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
+
+    def _try_waiting(self, most: int | None, play: Callable[[Play], Ending]) -> None:
+        """Try the test's waiting points, and those of their recoveries, until the runs are used up."""
+        __tracebackhide__ = True
+        own, *recoveries = self._stages
+        while own.waiting and not self._stopped and (left := self._bound() - self._runs) > 0:
+            passed = self._take_turns(own, -(-left // len(self._stages)), play)
+            for stage in recoveries:
+                stage.add(passed, most)
+                self._take_turns(stage, self._bound() - self._runs, play)
+
+    def _kinds_without_points(self, first: Play) -> str:
+        found = {kind for point in first.found for kind in point.kinds or ["crash"]}
+        for kind in (kind for kind in first.kinds if kind not in found):
+            why = NO_POINT.get(kind, "no connection between two hosts has a point for it")
+            if kind == "cancel" or kind in self.kinds:
+                return f"The sweep has no point for {kind!r}: {why}."
+            self.gaps.add(f"{kind} ({why})")
+        return ""
+
+    def _bound(self) -> int:
+        least = RUNS if self.most is None else min(RUNS, RUNS_PER_POINT * self.most)
+        points = max(len(stage.chosen) for stage in self._stages)
+        return self.runs or len(self._stages) * max(least, RUNS_PER_POINT * points)
+
+    def _take_turns(self, stage: _Stage, runs: int, play: Callable[[Play], Ending]) -> list[Play]:
+        """Returns the runs that have passed, if their recoveries are to be swept."""
+        __tracebackhide__ = True
+        passed, until = [], self._runs + runs
+        while stage.waiting and self._runs < until and not self._stopped:
+            point = stage.waiting.popleft()
+            before = point.before
+            assert point.next is not None
+            expected = (*before.expected, _points_of(before, point.next.is_fine))
+            this = Play(self.hosts, (*before.cuts, point.next), expected, before.kinds)
+            ending = play(this)
+            if ending.stops:
+                self.problem = f"The sweep was stopped at {this}: {ending.error}"
+            elif missed := this.missed():
+                self.problem = f"{missed}\nThat run has failed: {ending.error}" if ending.error else missed
+            if self.problem:
+                self._stopped = True
+                return []
+            if self.recovery and not before.cuts and ending == Ending() and not point.repeats and not this.fault:
+                passed.append(this)
+            self._count(point, this, ending)
+            if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
+                stage.waiting.append(point)
+            self._stopped = self._failed_points == self.most_failures
+        return passed
+
+    def _count(self, point: _Point, this: Play, ending: Ending) -> None:
+        """Take the result of a run, and choose the point's next one."""
+        self._runs += 1
+        self._outlasts_a_pause |= this.outlasts_pause
+        is_in_checks = not this.is_fine and 0 < point.before.before_checks < point.number
+        if ending.is_uncaught_crash and not self.recovery and is_in_checks:
+            self.gaps.add("crashes in `host.run` after the test's last power cut (it does not catch `HostCrashed`)")
+            point.next = None
+            return
+        if this.fault:
+            self._faults[this.cuts[-1].loss] += not ending.skipped
+        else:
+            self._states += not point.repeats and not ending.skipped
+        self.gaps |= this.gaps
+        if this.late_remark and not self._has_late_remark:
+            self._has_late_remark = True
+            self.remarks.append(this.late_remark)
+        point.tried.append(this.cuts[-1].loss)
+        point.skipped |= ending.skipped
+        point.loses_later |= this.loses_later
+        if ending.error:
+            self.failures.append((this, ending._replace(error=ending.error.replace(f"{this.folder}/", ""))))
+            self._failed_points += not point.failed_at
+            point.failed_at = point.failed_at or len(point.tried)
+        if len(point.tried) == 1 and not this.fault:
+            point.states = self._other_cuts(point, this)
+        point.next = next(point.states, None)
+
+    def _other_cuts(self, point: _Point, first: Play) -> Iterator[Cut]:
+        if (states := first.states) is None:
+            self.gaps.add("the disk states of crashes that cannot be simulated")
+            return
+        yield from (Cut(point.number, name, (states.shape, state)) for name, state in states if name != "lost")
+        if not states.exact:
+            self.gaps.add(TOO_MUCH)
+        point.repeats = True
+        for loss in LOSSES if point.loses_later else ():
+            if loss not in point.tried and (loss == "kept" or len(point.tried) < len(LOSSES)):
+                yield Cut(point.number, loss)
+
+    def causes(self) -> list[Cause]:
+        """Each way in which the test fails, the smallest first."""
+        alike: dict[str, list[tuple[Play, Ending]]] = {}
+        for play, ending in sorted(self.failures, key=lambda failure: failure[0].size()):
+            alike.setdefault(ending.cause or ending.error, []).append((play, ending))
+        return [
+            Cause(play, ending.error, len(others), UNCAUGHT * ending.is_uncaught_crash)
+            for (play, ending), *others in alike.values()
+        ]
+
+    @property
+    def is_sample(self) -> bool:
+        """Whether `most` has left points out."""
+        return any(self.most == len(stage.chosen) < stage.found for stage in self._stages)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether each state of each point was tried, and nothing was hidden from the sweep."""
+        done = sum(point.next is None and not point.skipped for stage in self._stages for point in stage.chosen)
+        return not self.gaps and 0 < done == sum(stage.found for stage in self._stages)
+
+    def summary(self) -> str:
+        """What was tried and what was not, in one line."""
+        if not self._stages:
+            why = "fails" if self.first.error else "is skipped" if self.first.skipped else ""
+            fault = "crash" if tuple(self.kinds) == ("crash",) else "fault"
+            return f"no point was tried{why and f': the test {why} before any {fault} of the sweep'}"
+        names = (", ".join(self._names), "the recoveries, each up to its first send")
+        points = ", and ".join(stage.text(of) for stage, of in zip(self._stages, names, strict=False))
+        is_bound = self._runs == self._bound() and any(s.waiting or len(s.chosen) < s.found for s in self._stages)
+        faults = self._faults.total()
+        tried = [_some(self._states, "disk state")] if self._states or not faults else []
+        each = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
+        tried += [f"{_some(faults, 'fault')} ({each})"] if faults else []
+        extent = ("all " if self.is_whole else "") + ("a sample of " if is_bound else "")
+        runs = "" if self._runs == self._states + faults else f", in {_some(self._runs, 'run')}"
+        parts = [f"{points}, {extent}{' and '.join(tried)}{runs}"]
+        parts += [f"for more, set `runs=` above {self._runs}"] if is_bound else []
+        parts += [f"the test fails at {_some(self._failed_points, 'point')}"] if self.failures else []
+        if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
+            parts.append(f"it skips itself at {skipped}")
+        parts += ["stopped early"] if self._stopped and any(stage.waiting for stage in self._stages) else []
+        gaps = [f"not tried: {gap}" for gap in sorted(self.gaps)]
+        return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
+
+    def _kinds_left_out(self) -> list[str]:
+        """Return a remark on the kinds that a reader could expect in a group that the test has named."""
+        left_out = [kind for kind in ONLY_BY_NAME if kind not in self.kinds]
+        names_a_group = "all" in self.kinds or "connections" in self.kinds
+        return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
+
+
+def _some(count: int, thing: str) -> str:
+    return f"{count} {thing}{'' if count == 1 else 's'}"
+
+
+def _without_points(first: Play) -> str:
+    """What is wrong if a host that was named has no point, or none has."""
+    for name in first.hosts:
+        if name not in first.made and (name != "test" or "crash" in first.kinds):
+            return f"The test makes no host {name!r} with `world.host`. It makes: {', '.join(first.made) or 'none'}."
+    if tuple(first.kinds) != ("crash",):
+        return _without_traffic(first)
+    busy = {point.host for point in first.found}
+    idle = [name for name in first.hosts if name not in busy]
+    if busy and not idle:
+        return ""
+    who = f"The host {idle[0]!r} has no" if idle else "No host has a"
+    return f"{who} point: while the test runs, no program on it sends anything, or changes a file in its folder."
+
+
+def _without_traffic(first: Play) -> str:
+    """Return a complaint if a host has no point for the faults of connections in the test's `first` run, and otherwise "".
+    A call that is marked for cancellation counts on any host."""
+    if set(first.kinds) == {"cancel"}:
+        return ""
+    busy = first.active | {point.host for point in first.found if point.kinds != ("cancel",)}
+    idle = [name for name in first.hosts if name not in busy]
+    if busy and not idle:
+        return ""
+    who = f"The host {idle[0]!r} has no" if idle else "No host has a"
+    kinds = ", ".join(kind for kind in first.kinds if kind != "cancel")
+    return f"{who} point for {kinds}. Only connections and lookups between two hosts count."
+
+
+def _sample(points: list[tuple[Play, int]], most: int, is_fine: bool) -> list[tuple[Play, int]]:
+    """Some of them, in their order. The program's lines take turns, so one that is rarely reached is not left out."""
+    order = list(range(len(points)))
+    sub_rng(points[0][0].seed, "sweep").shuffle(order)
+    seen: Counter[tuple[str, str]] = Counter()
+    turn = {}
+    for at in order:
+        play, number = points[at]
+        seen[place := _points_of(play, is_fine)[number - 1][:2]] += 1
+        turn[at] = seen[place]
+    return [points[at] for at in sorted(sorted(order, key=turn.__getitem__)[:most])]

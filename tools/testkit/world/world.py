@@ -1,0 +1,481 @@
+"""A simulated world: its hosts, its network, its clock, and the way to run a program in it."""
+
+from __future__ import annotations
+
+import contextvars
+import gc
+import os
+import random
+import shutil
+import tempfile
+import threading
+import weakref
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, Literal, TypeVar
+
+import trio
+
+from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
+from shardkv.tools.common.scheduler import seeded_scheduler
+from shardkv.tools.testkit.world import other_tools
+from shardkv.tools.testkit.world.asyncio import standins as asyncio_standins
+from shardkv.tools.testkit.world.base import hangs, late_imports, standins, tasks
+from shardkv.tools.testkit.world.base.current import HOST, playing
+from shardkv.tools.testkit.world.base.seeds import Trace, sub_rng
+from shardkv.tools.testkit.world.base.system import Simulation, System
+from shardkv.tools.testkit.world.base.time_calls import dates_in_place
+from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
+from shardkv.tools.testkit.world.faults import FAULTS, OF_DISKS, USUAL, Fault, Plan, draw, draw_overlapping, inject
+from shardkv.tools.testkit.world.files import databases, statements
+from shardkv.tools.testkit.world.files import log_handlers as log_handlers
+from shardkv.tools.testkit.world.files import name_calls as name_calls
+from shardkv.tools.testkit.world.files.file_calls import enter
+from shardkv.tools.testkit.world.files.host_files import Disks
+from shardkv.tools.testkit.world.host import Host
+from shardkv.tools.testkit.world.net import polling as polling
+from shardkv.tools.testkit.world.net.links import LinkConditions
+from shardkv.tools.testkit.world.net.names import Names
+from shardkv.tools.testkit.world.net.socket_calls import SocketFactory
+from shardkv.tools.testkit.world.network import Network
+from shardkv.tools.testkit.world.report import PACKETS, Packet, picture
+from shardkv.tools.testkit.world.sweeps.cancellable import Cancellable, MarkedCalls
+from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
+from shardkv.tools.testkit.world.sweeps.play import Play
+
+T = TypeVar("T")
+H = TypeVar("H", bound=Host)
+
+LIMIT_S = 3600.0
+"""How long a world may take unless it is told otherwise, in virtual seconds."""
+GRACE_S = 60.0
+"""How long the programs on hosts may take to stop when the test has ended. Then they are killed."""
+MOST_TURNS = 1_000_000
+"""After so many turns of tasks in one moment, a world is ended."""
+REACTION_ROUNDS = 1000
+"""How many turns each task gets to react to a sweep's fault when the test has ended. A task that polls never rests."""
+COLLECT_EVERY = 5000
+"""After so many events garbage is collected, and at no other time."""
+ALL_EVERY = 10 * COLLECT_EVERY
+"""In between, only young objects are looked at. A long world has many that stay."""
+
+
+class _Clock(VirtualClock):
+    """The clock of a world. Virtual time stands still while any task has something to do: it notices a task that always
+    has."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.on_standstill: Callable[[trio.lowlevel.Task], None] = lambda task: None
+        self.at_host: System | None = None
+        """Whose current folder is that of this process."""
+        self._moved_s = 0.0
+        self._turns = 0
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        """See `trio.abc.Instrument`."""
+        self._quiet_until = 0.0
+        if self.now != self._moved_s:
+            self._moved_s, self._turns = self.now, 0
+        self._turns += 1
+        if self._turns == MOST_TURNS:
+            self.on_standstill(task)
+
+    async def let_others_run(self, most_rounds: int) -> None:
+        """Yield until no other task can run, but at most so often. Time does not advance."""
+        quiet_rounds = 0
+        for _ in range(most_rounds):
+            before = self._turns
+            await trio.lowlevel.checkpoint()
+            was_alone = self._turns == before + 1
+            quiet_rounds = quiet_rounds + 1 if was_alone else 0
+            if quiet_rounds == 3:  # Trio shuffles each round, so a task can be due for two of them without a sign
+                return
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        """See `trio.abc.Instrument`."""
+        host = task.context.get(HOST)
+        playing.dying = False
+        if host is not None:
+            if host is not self.at_host and host.has_current_folder:
+                self.at_host = host
+                enter(host)
+            if host.pace.busy_until_s > self.now:
+                host.pace.put_off(task)
+
+
+class _Events(Trace):
+    """The trace of a world. Garbage is collected at fixed places in it: when objects die is then a matter of the seed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.latest: deque[tuple[float, str, str, str, bytes]] = deque(maxlen=PACKETS)
+        """The fields of the last packets."""
+
+    def add(self, kind: str, now: float, source: str, target: str, data: bytes = b"") -> None:
+        """One event."""
+        super().add(kind, now, source, target, data)
+        if target:
+            self.latest.append((now, kind, source, target, data))
+        if self.count % COLLECT_EVERY == 0:
+            gc.collect(1 if self.count % ALL_EVERY else 2)
+
+
+class World:
+    """Hosts on a simulated network, in virtual time, from a seed. Use it once: `World(seed=3).run(main)`.
+
+    The function that `run` is given is on a host of its own, `here`, which is called "test".
+
+    A `plan` has the random faults, instead of those that the seed would draw: pytest's marker `sim_world` makes one.
+
+    A `strict` world fails where another one warns that a crash may lose less than a real one.
+    """
+
+    def __init__(
+        self,
+        seed: int = 1,
+        *,
+        conditions: LinkConditions | None = None,
+        limit_s: float = LIMIT_S,
+        plan: Plan | None = None,
+        strict: bool = False,
+    ) -> None:
+        self.strict = strict
+        self.seed = seed
+        self.limit_s = limit_s
+        self.faults: list[Fault] = []
+        """The random faults so far, and those to come that `inject_faults` has drawn."""
+        self._disks = Disks(lambda: self.strict)
+        self._remove_folder: weakref.finalize[..., World] | None = None
+        self._plan = plan
+        self._sweep: Play | None = None
+        """What counts the crash points, and crashes at one, while the test runs."""
+        self._marked: MarkedCalls | None = None
+        self._has_reacted = False
+        self._trace = _Events()
+        self._story: list[tuple[float, str]] = []
+        """What happened to hosts and links, for people: (time, text)."""
+        self._clock = _Clock()
+        self._clock.on_standstill = self._stands_still
+        self.net = Network(self.rng("net"), self._clock, self._trace, conditions or LinkConditions(), self.note)
+        self._simulation = Simulation(self._clock, self._trace, self.rng, self.note)
+        self._ended_s: float | None = None
+        """When it ended, in virtual seconds."""
+        self._early: list[Callable[[], None]] = []
+        self._made: list[str] = []
+        self._has_asyncio_host = False
+        """The names of the hosts that `host` has made."""
+        self._guest: object = None
+        """What a simulated shardkv keeps here, if one was started."""
+        self.here = self._new_host("test", (), Host)
+        self._simulation.here = self.here._system
+
+    def rng(self, *purpose: Any) -> Random:
+        """A new generator for one purpose. One more draw from it does not change what others give.
+
+        The same purpose begins with the same numbers at each call. So keep the generator, or name the round of a loop:
+        `world.rng("crash", round)`.
+        """
+        return sub_rng(self.seed, *purpose)
+
+    def now(self) -> float:
+        """Virtual seconds since the world began."""
+        return self._clock.now
+
+    def note(self, text: str) -> None:
+        """Something that the report of a failure should tell."""
+        self._story.append((self._clock.now, text))
+        self._trace.add("note", self._clock.now, text, "")
+
+    # --- hosts ---------------------------------------------------------------------------------------------------------
+
+    def host(
+        self,
+        name: str,
+        program: Callable[..., Awaitable[Any]] | None = None,
+        *args: Any,
+        addresses: tuple[str, ...] = (),
+        backend: Literal["trio", "asyncio"] = "trio",
+    ) -> Host:
+        """A new host, which is up at once. Others reach it by its name. `program(*args)` runs on it, now and after each
+        restart. Without `addresses` it gets an IPv4 address.
+
+        With `backend="asyncio"` all its programs run on an asyncio event loop, also those of `Host.add` and `Host.run`.
+        """
+        if backend not in ("trio", "asyncio"):
+            raise ValueError(f'backend must be "trio" or "asyncio", not {backend!r}')
+        host = self._new_host(name, addresses, Host)
+        if backend == "asyncio":
+            from shardkv.tools.testkit.world.asyncio.process import Process  # it checks private names of asyncio
+
+            host._new_process, host._system.on_asyncio = Process, True
+        self._made.append(name)
+        self._has_asyncio_host |= backend == "asyncio"
+        if program is not None:
+            host.add(program, *args)
+        if self._plan is None or name not in self._plan.off:
+            host.start()
+        return host
+
+    def _new_host(self, name: str, addresses: tuple[str, ...], kind: type[H]) -> H:
+        if name in self.net.hosts:
+            raise ValueError(f"there is a host called {name!r} already")
+        host = kind(self, name, addresses or (self.net._next_address(),))
+        self.net.hosts[name], self._disks.hosts[name] = host, host._files
+        self.net._add(host._ports)
+        if host._system.number:
+            host._add_disk(self._add_folder() / name)
+        return host
+
+    def _add_folder(self) -> Path:
+        """Make the folder before the world begins: then its name is no matter of the seed, and other processes do not get
+        the same."""
+        if self._disks.folder is None:
+            self._disks.folder = os.path.realpath(tempfile.mkdtemp(prefix="world-"))
+            self._remove_folder = weakref.finalize(self, shutil.rmtree, self._disks.folder, ignore_errors=True)
+        return Path(self._disks.folder)
+
+    def close(self) -> None:
+        """Remove the hosts' files. It happens by itself when nobody has this object any more, but not at the end of a
+        process that is killed."""
+        if self._remove_folder is not None:
+            self._remove_folder()
+
+    def _keep_folder(self) -> str:
+        """A report names the hosts' files, so they are never removed. Returns where they are."""
+        if self._remove_folder is not None:
+            self._remove_folder.detach()
+        return self._disks.folder or ""
+
+    async def inject_faults(
+        self,
+        seconds: float,
+        *,
+        hosts: Iterable[Host | str] = (),
+        kinds: Sequence[str] = USUAL,
+        every_s: float = 5.0,
+        lasts_s: float = 5.0,
+        overlap: bool = False,
+    ) -> None:
+        """Inject one random fault after another for `seconds` of virtual time.
+
+        The seed decides which faults, when, and which of `hosts` they are about: by default all but the test's own.
+        `every_s` is the mean time from the end of a fault to the next one, and `lasts_s` the mean length of one. All faults
+        have ended when this returns. The peers of a simulated cluster are hosts, too: by default they get half of the faults.
+        Raises `ValueError` for a name that is no host.
+
+        The faults of disks and of connections happen only if `kinds` names them. "connections" stands for all faults of
+        connections, and "all" for every kind.
+
+        With `overlap`, faults strike during each other, and `every_s` is the mean time from one bunch of them to the next.
+        Hosts go down again and again and are back within milliseconds, a kill is followed by a power cut, and all `hosts`
+        lose their power at once, as far as `kinds` has "kill" and "crash".
+        """
+        if not (kinds := kinds_in(kinds, FAULTS)):
+            raise ValueError("`kinds` is empty: name at least one fault")
+        chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
+        may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
+        names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]
+        if not names:
+            raise ValueError("faults need a host other than the test's own: make one with `world.host`")
+        if not chosen and self._made and (peers := [name for name in names if name not in self._made]):
+            names = self._made * len(peers) + peers * len(self._made)  # a cluster has many hosts: it gets half
+        own = [name for name in names if name in self._made]
+        if not own and (of_disks := [kind for kind in kinds if kind in OF_DISKS]):
+            raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
+        begin_s = self.now()
+        if self._plan is None:
+            drawn = draw_overlapping if overlap else draw
+            faults = list(drawn(self.rng("faults", begin_s), names, begin_s, seconds, kinds, every_s, lasts_s))
+            faults = [self._on_a_real_folder(fault, own) for fault in faults]
+        else:
+            due = [fault for fault in self._plan.faults if begin_s <= fault.begin_s < begin_s + seconds]
+            faults = [fault for fault in due if fault not in self.faults]
+        self.net._all_known(fault.host for fault in faults)
+        self.faults += faults
+        await inject(self, faults, overlapping=kinds if overlap else ())
+        await trio.sleep_until(begin_s + seconds)
+
+    def _on_a_real_folder(self, fault: Fault, own: list[str]) -> Fault:
+        """A peer keeps nothing in the folder of its host. So a fault of that disk goes to one of the test's `own` hosts."""
+        if fault.kind not in OF_DISKS or fault.host in own:
+            return fault
+        return fault._replace(host=self.rng("disk fault", fault.begin_s).choice(own))
+
+    def cancellable(self) -> Cancellable:
+        """Mark a call for `sim_sweep(kinds=["cancel"])`, on Trio or asyncio: `with world.cancellable() as call:`.
+
+        The sweep cancels the block at each step of its host, one step in each run, as if a deadline had passed there.
+        The test goes on after the block, and `call.cancelled` is true. Without such a sweep, the block just runs.
+        """
+        return Cancellable(self._marked)
+
+    # --- running -------------------------------------------------------------------------------------------------------
+
+    def run(self, main: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
+        """Run `await main(*args, **kwargs)` in virtual time; return what it returns and raise what it raises. When it ends,
+        everything on the hosts is cancelled. What a program on a host raises ends the world, too."""
+        __tracebackhide__ = True
+        if trio.lowlevel.in_trio_run():
+            raise RuntimeError(
+                "a world has an event loop of its own: run it from a function without `async`, "
+                "and without an async fixture of a wider scope, whose loop stays open"
+            )
+        if self._ended_s is not None:
+            raise RuntimeError("this world was run already: make a new one")
+        found: list[T] = []
+        error: BaseException | None = None
+        self._add_folder()
+        self.here._system.current_folder = str(Path.cwd())
+        for host in self.net.hosts.values():
+            if host._files.disk is not None:
+                host._files.disk.load()  # what the test has put there
+        with (
+            other_tools.kept_out(),
+            dates_in_place(),
+            self._everything_seeded(),
+            standins.in_place(),
+            late_imports.in_place(asyncio_standins.LIBRARIES),
+            databases.in_place(),
+            statements.in_place(),
+            tasks.dead_are_quiet(),
+        ):
+            try:
+                run_virtual(partial(self._play, partial(main, *args, **kwargs), found), self._clock)
+            except BaseExceptionGroup as group:
+                error = alone(group)
+            finally:
+                playing.world = None
+                self._ended_s = self._clock.now
+                enter(self.here._system)
+                for host in self.net.hosts.values():
+                    host._files.handles.close()
+        if (error := self._simulation.errors[0] if self._simulation.errors else error) is not None:
+            asyncio_standins.add_hint(error)
+            raise error
+        self.net._check_links()
+        for host in self.net.hosts.values():
+            host._files.warn(host._system.doubts.at_end(host.name))
+        return found[0]
+
+    def _attach(self, play: Play) -> None:
+        """Be one run of a sweep. With crashes, it is strict: a crash that loses less than a real one would count as tried."""
+        play.begin(self.seed, self._made)
+        self._sweep = play
+        play.attach(self._simulation)
+        marked = MarkedCalls(play)
+        PacketPoints(play, self.net, self.net.hosts, marked).watch()
+        if "cancel" in play.kinds:
+            self._marked = marked
+        if "crash" in play.kinds:
+            self._disks.sweep, self.strict = play, True
+
+    async def _let_hosts_react(self) -> None:
+        """Let the hosts finish what a sweep's fault has begun, when the test has passed. Only the first call does that.
+
+        Both sides learn of a reset at once. If the test ends then, a cancellation would replace the server's exception."""
+        if self._sweep is not None and self._sweep.fault and not self._has_reacted:
+            self._has_reacted = self._sweep.hosts_are_reacting = True
+            try:
+                await self._clock.let_others_run(REACTION_ROUNDS)
+            finally:
+                self._sweep.hosts_are_reacting = False
+
+    def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
+        """Start a task of the world; if it does not run yet, as soon as it does."""
+        if self._simulation.nursery is None:
+            self._early.append(partial(contextvars.copy_context().run, self._spawn, act, *args))
+        else:
+            self._simulation.nursery.start_soon(act, *args)
+
+    async def _play(self, main: Callable[[], Awaitable[T]], found: list[T]) -> None:
+        playing.world, playing.thread = self._simulation, threading.get_ident()
+        tasks.watch()
+        if self._sweep is not None:
+            trio.lowlevel.add_instrument(self._sweep)
+        if self._marked is not None and self._marked.play.counts(is_fine=True):
+            trio.lowlevel.add_instrument(self._marked)
+        trio.socket.set_custom_socket_factory(SocketFactory())
+        trio.socket.set_custom_hostname_resolver(Names(self.net))
+        async with trio.open_nursery() as clockwork:
+            clockwork.start_soon(self._clock.pump)
+            self._clock.later(self.limit_s, partial(self._too_late, trio.lowlevel.current_task()))
+            async with trio.open_nursery() as self._simulation.nursery:
+                self.here._adopt(self._simulation.nursery)
+                for act in self._early:
+                    act()
+                HOST.set(self.here._system)
+                try:
+                    found.append(await main())
+                    await self._let_hosts_react()
+                finally:
+                    if self._sweep is not None:
+                        self._sweep.end(self._disks)
+                    elif self._made:
+                        playing.unswept += 1
+                    self._sweep = self._disks.sweep = None  # nobody would check what a later crash does
+                    for host in self.net.hosts.values():
+                        host.resume()
+                    self._clock.later(GRACE_S, partial(self._end_hosts, clockwork))
+                    self._simulation.nursery.cancel_scope.cancel()
+            clockwork.cancel_scope.cancel()
+        playing.world = None  # the rest of the run is Trio's own business
+
+    def _stands_still(self, task: trio.lowlevel.Task) -> None:
+        where = hangs.place(task)
+        self._simulation.fail(
+            AssertionError(f"virtual time stands still: this task never waits for it, as with `trio.sleep`: {where}")
+        )
+
+    def _too_late(self, root: trio.lowlevel.Task) -> None:
+        self._simulation.fail(hangs.too_late(self.limit_s, hangs.waiting(root)))
+        self._clock.later(2 * GRACE_S, partial(self._interrupt, root))
+
+    def _interrupt(self, root: trio.lowlevel.Task) -> None:
+        hangs.interrupt(root, self._simulation.errors[0])
+        self._clock.later(GRACE_S, partial(self._interrupt, root))
+
+    def _end_hosts(self, clockwork: trio.Nursery) -> None:
+        for host in self.net.hosts.values():
+            host._end_tasks(clockwork.start_soon)
+
+    def report(self) -> list[str]:
+        """What happened, for people: a line each."""
+        if self._ended_s is None:
+            return [f"seed {self.seed}: the world was not run"]
+        at = f"ended after {self._ended_s:.3f} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
+        lines = [f"seed {self.seed}: {at}"]
+        lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self._story]
+        lines += [line for host in self.net.hosts.values() for line in host._system.doubts.report(host.name)]
+        if self._trace.latest:
+            packets = [Packet(*fields[:4], fields[4].decode()) for fields in self._trace.latest]
+            lines += ["the last packets:", *picture(packets, self.net.hosts)]
+        return lines
+
+    @contextmanager
+    def _everything_seeded(self) -> Iterator[None]:
+        """Chance comes from the seed, and garbage is collected at fixed moments. Both are as before when the block ends."""
+        state = random.getstate()
+        random.seed(self.rng("random").getrandbits(64))
+        collecting = gc.isenabled()
+        gc.freeze()
+        gc.disable()
+        try:
+            with seeded_scheduler(self.seed):
+                yield
+        finally:
+            gc.unfreeze()
+            if collecting:
+                gc.enable()
+            random.setstate(state)
+
+
+def alone(error: BaseException) -> BaseException:
+    """The one exception in nested groups of one; the group, where there are more."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error
