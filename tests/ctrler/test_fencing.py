@@ -19,7 +19,7 @@ from shardkv.errors import Unavailable
 from shardkv.peer.standing import OwnPast, Retired, Standing
 from shardkv.places import Contacts
 from shardkv.raftlog.net.base import TurnedAway
-from shardkv.tools.simulate.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
 from shardkv.tools.simulate.twins import start_twin
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.network import NetConditions

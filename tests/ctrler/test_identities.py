@@ -21,7 +21,7 @@ from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.backup.restore import announce
 from shardkv.tools.inspect.read.wording import Narrator
-from shardkv.tools.simulate.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
 from shardkv.tools.simulate.twins import start_twin, twin_is_refused
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate

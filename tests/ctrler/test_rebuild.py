@@ -24,7 +24,7 @@ from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.types import LogId
 from shardkv.replies import Holding, Holdings
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.simulate.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.recovery import KEYS, SHARDS, has_all_keys, lose_controllers_while, standing_of, state_of

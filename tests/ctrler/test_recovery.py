@@ -23,7 +23,7 @@ from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.backup import described
 from shardkv.tools.recovery.copies import Cluster, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from tests.support.recovery import (
     IN,

@@ -8,20 +8,7 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     changes     change the configuration at the same time
     ledger      records what the state machines do, and checks it
     run         plays one seed and gives the verdict
-    phases      the order of the last phases, and which worlds have them
-    returning   a last phase of some worlds: a peer comes back while clients write
-    downtime    another one: clocks are corrected, and a group is down or suspended
-    outage      three more: controllers are gone, or a shard has forgotten sessions
-    rebuilding  a late one: the controllers are lost and rebuilt, and the old ones come back
-    lost_leader a group of its own, at the end: connections to its leader break, and then the leader is lost
-    operations  the very last one, on a `site` of real peers: procedures meet each other, beside `programs`
-    half_working more such groups: links are narrow or silent, a state/ is slow, or a peer is short of space
-    everyday    a small cluster of its own: many keys expire, or many clients wait for a lock
-    bad_moments a small cluster of its own: a cancel, a late controller or a snapshot comes at the worst moment
-    comebacks   a group of its own: an old disk returns, voters crash while a peer heals, or files are deleted
-    member_race a group of its own: two operators overlap, interrupt and repeat `peer add` and `peer remove`
-    live_move   two groups of its own: a shard of many pages moves under writes, while leaders and controllers crash
-    two_operators a small cluster of its own: two operators recover, add and remove a group at once
+    phases      the scripted situations with which a seed ends
     backups     an operator makes backups during the faults, and restores one at the end
     twins       an empty group with the number of a living one
     campaign    plays many seeds

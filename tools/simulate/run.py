@@ -34,9 +34,9 @@ from shardkv.tools.simulate.clients import Liar, SwarmClient, crowd, key_name, v
 from shardkv.tools.simulate.faults import draw_faults
 from shardkv.tools.simulate.ledger import Ledger, WatchedMachine, wrong_contents
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.phases import AFTERWARDS, COSTLY, PHASES, Calm, Phase, phases_until
+from shardkv.tools.simulate.phases.order import AFTERWARDS, COSTLY, PHASES, Calm, Phase, phases_until
+from shardkv.tools.simulate.phases.returning import Returning, chosen
 from shardkv.tools.simulate.recipes import Recipes
-from shardkv.tools.simulate.returning import Returning, chosen
 from shardkv.tools.simulate.shape import Shape, draw, features
 from shardkv.tools.simulate.upgrade import Upgrade
 from shardkv.tools.testkit.history.history import History, Op

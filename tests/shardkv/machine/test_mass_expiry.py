@@ -16,7 +16,7 @@ from shardkv.raftlog.features import FAIR_EXPIRY
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.store import overlay
-from shardkv.tools.simulate.everyday import backlog
+from shardkv.tools.simulate.phases.everyday import backlog
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.shardkv.boxes import Box, install_empty

@@ -36,7 +36,7 @@ from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_mani
 from shardkv.tools.cluster.procedures.renewal import MARGIN
 from shardkv.tools.recovery.copies import Cluster, Source, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.site import Site, copy_of
+from shardkv.tools.simulate.phases.site import Site, copy_of
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.group import SimGroup

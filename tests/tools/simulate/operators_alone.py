@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv.tools.simulate.two_operators import play_operators
+from shardkv.tools.simulate.phases.two_operators import play_operators
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 

@@ -8,8 +8,8 @@ import pytest
 from shardkv.raftlog import leadership
 from shardkv.raftlog.net import tcp_server
 from shardkv.store.engine import CannotOpen
-from shardkv.tools.simulate.comebacks import DRILLS, comebacks_of, play_comeback
-from shardkv.tools.simulate.half_working import ProgressBroken
+from shardkv.tools.simulate.phases.comebacks import DRILLS, comebacks_of, play_comeback
+from shardkv.tools.simulate.phases.half_working import ProgressBroken
 from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster import hardware
 from shardkv.tools.testkit.sim_cluster.world import simulate

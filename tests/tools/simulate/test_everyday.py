@@ -9,7 +9,7 @@ from shardkv.machine.expiry import Debt
 from shardkv.methods import METHODS
 from shardkv.peer.lock_queues import _Waiter
 from shardkv.protocol import Method
-from shardkv.tools.simulate.everyday import BUSY_LOCK, LOADS, MASS_EXPIRY, LoadBroken, loads_of, play_load
+from shardkv.tools.simulate.phases.everyday import BUSY_LOCK, LOADS, MASS_EXPIRY, LoadBroken, loads_of, play_load
 from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.world import simulate
 

@@ -12,7 +12,13 @@ from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.life import Silence
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.snapshot import SnapshotReceiver
-from shardkv.tools.simulate.half_working import ANYWHERE, OVER_TCP, ProgressBroken, half_working_of, play_half_working
+from shardkv.tools.simulate.phases.half_working import (
+    ANYWHERE,
+    OVER_TCP,
+    ProgressBroken,
+    half_working_of,
+    play_half_working,
+)
 from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.world import simulate
 

@@ -10,8 +10,8 @@ import trio
 
 from shardkv.tools.recovery.recovery import EMPTY, NoMember, Recovery
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.operations import OperationBroken, Operations
-from shardkv.tools.simulate.programs import Counter, WriteLost
+from shardkv.tools.simulate.phases.operations import OperationBroken, Operations
+from shardkv.tools.simulate.phases.programs import Counter, WriteLost
 from shardkv.tools.simulate.run import CONVERGE_S
 from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster

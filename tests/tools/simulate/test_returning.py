@@ -14,7 +14,7 @@ from shardkv.raftlog.messages import SnapshotSpace
 from shardkv.raftlog.snapshot import SnapshotReceiver
 from shardkv.raftlog.state import CoreState, Progress, SendMode
 from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
-from shardkv.tools.simulate.returning import Returning
+from shardkv.tools.simulate.phases.returning import Returning
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate

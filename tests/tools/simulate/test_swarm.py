@@ -27,11 +27,11 @@ from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord
 from shardkv.tools.cli.main import cli
 from shardkv.tools.simulate.campaign import campaign, trace_elsewhere
-from shardkv.tools.simulate.drills import Scene
 from shardkv.tools.simulate.faults import FAULTS, draw_faults
 from shardkv.tools.simulate.ledger import Ledger, LedgerBroken
 from shardkv.tools.simulate.nemesis import Fault, cut_off
-from shardkv.tools.simulate.phases import PHASES, Phase
+from shardkv.tools.simulate.phases.drills import Scene
+from shardkv.tools.simulate.phases.order import PHASES, Phase
 from shardkv.tools.simulate.run import OPERATIONS, SAFETY_S, NoConvergence, Outcome, Run, follows, judge, play
 from shardkv.tools.simulate.shape import draw
 from shardkv.tools.simulate.story import Story

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from shardkv.tools.simulate.two_operators import GROUPS, RECOVERIES, drill_of
+from shardkv.tools.simulate.phases.two_operators import GROUPS, RECOVERIES, drill_of
 from tests.mutants.operator_bugs import OPERATORS
 from tests.tools.simulate.operators_alone import play_alone
 

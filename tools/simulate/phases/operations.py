@@ -25,9 +25,9 @@ from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.tools.recovery.copies import Source
 from shardkv.tools.recovery.recovery import NoMember, Recovery
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.programs import Program, connect
+from shardkv.tools.simulate.phases.programs import Program, connect
+from shardkv.tools.simulate.phases.site import LOOK_S, Site, copy_of
 from shardkv.tools.simulate.shape import Shape
-from shardkv.tools.simulate.site import LOOK_S, Site, copy_of
 from shardkv.tools.simulate.twins import TwinAccepted, start_twin, twin_is_refused
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup

@@ -29,7 +29,7 @@ from shardkv.store.engine import CannotOpen
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.inspect.read.directory import View
 from shardkv.tools.recovery.copies import Source, survivor
-from shardkv.tools.simulate.members import MembersBroken
+from shardkv.tools.simulate.phases.members import MembersBroken
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 

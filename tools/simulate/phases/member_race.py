@@ -26,7 +26,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.procedures.member_change import MemberChange
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.running import open_cluster
-from shardkv.tools.simulate.members import MembersBroken
+from shardkv.tools.simulate.phases.members import MembersBroken
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import CLUSTER, TOKENS, TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld

@@ -26,7 +26,7 @@ from shardkv.replies import code_in, reason_in
 from shardkv.tools.simulate.clients import SwarmClient
 from shardkv.tools.simulate.faults import FAULTS
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.rebuilding import has_rebuild
+from shardkv.tools.simulate.phases.rebuilding import has_rebuild
 from shardkv.tools.simulate.shape import Shape
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE

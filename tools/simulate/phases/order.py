@@ -11,7 +11,11 @@ from functools import partial
 
 import trio
 
-from shardkv.tools.simulate import (
+from shardkv.tools.simulate.backups import Backups
+from shardkv.tools.simulate.clients import SwarmClient
+from shardkv.tools.simulate.ledger import Ledger
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.phases import (
     bad_moments,
     comebacks,
     downtime,
@@ -26,11 +30,7 @@ from shardkv.tools.simulate import (
     rebuilding,
     two_operators,
 )
-from shardkv.tools.simulate.backups import Backups
-from shardkv.tools.simulate.clients import SwarmClient
-from shardkv.tools.simulate.drills import DRILLS, THREE_GROUPS, Scene
-from shardkv.tools.simulate.ledger import Ledger
-from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.phases.drills import DRILLS, THREE_GROUPS, Scene
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 DRILL_SHARE = 0.7

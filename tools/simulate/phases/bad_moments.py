@@ -25,7 +25,11 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import Versioned, code_in
 from shardkv.tools.common.cuts import between
-from shardkv.tools.simulate.drills import (
+from shardkv.tools.simulate.faults import damaged_in_need
+from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, WatchedMachine
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.old_copy import OldCopy
+from shardkv.tools.simulate.phases.drills import (
     THREE_GROUPS,
     Scene,
     cancel_a_waiting_change,
@@ -34,10 +38,6 @@ from shardkv.tools.simulate.drills import (
     has,
     has_shard,
 )
-from shardkv.tools.simulate.faults import damaged_in_need
-from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, WatchedMachine
-from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.old_copy import OldCopy
 from shardkv.tools.simulate.shape import Shape, draw
 from shardkv.tools.testkit.history.watchers_and_holders import Watcher, flood, replace_item
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster

@@ -13,8 +13,8 @@ from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import StoreError
 from shardkv.tools.common.cuts import between
-from shardkv.tools.simulate.half_working import Drill, Stage, play_on_a_stage
-from shardkv.tools.simulate.operations import has_operations
+from shardkv.tools.simulate.phases.half_working import Drill, Stage, play_on_a_stage
+from shardkv.tools.simulate.phases.operations import has_operations
 from shardkv.tools.simulate.shape import Shape
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
