@@ -29,7 +29,6 @@ AFFECT_EVERY_TEST = ("tests/conftest.py", "tests/__init__.py", "pyproject.toml",
 
 MORE_MIRRORS = {
     "tools/cli/inspect": "tests/tools/inspect",
-    "tools/demos": "tests/tools/stories",
     "tools/legacy": "tests/releases",
     "tools/migration": "tests/releases",
 }

@@ -44,7 +44,7 @@ LMDB_TESTS = (
     "tests/measure/bare_decoder.py",
     "tests/store/",
     "tests/tools/testkit/check_crashes/corpus.py",
-    "tests/tools/testkit/world/test_outliving.py",
+    "tests/tools/testkit/world/test_surviving_objects.py",
     "tests/tools/testkit/world/test_crashes.py",
     "tests/tools/testkit/world/test_restarts.py",
 )

@@ -11,7 +11,7 @@ from shardkv.tools.testkit.sim_cluster.faults import FAULTS as OF_CLUSTERS
 from shardkv.tools.testkit.world.faults import FAULTS as OF_WORLDS
 from shardkv.tools.testkit.world.faults import USUAL
 
-PAGE = (Path(__file__).parents[2] / "docs/reference/faults.md").read_text().partition("\n## ")[0]
+PAGE = (Path(__file__).parents[3] / "docs/reference/faults.md").read_text().partition("\n## ")[0]
 ROWS = [[cell.strip(" `") for cell in row.split("|")[1:-1]] for row in re.findall(r"(?m)^\| `.*", PAGE)]
 
 
