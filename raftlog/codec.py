@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from io import BytesIO
-from typing import Any
+from typing import Any, Final
 
 import cbor2
 
@@ -48,6 +48,18 @@ from shardkv.raftlog.types import (
     Mode,
 )
 
+# The first item of a message is its tag. The numbers are a part of the protocol.
+_REQUEST_VOTE: Final = 1
+_VOTE_REPLY: Final = 2
+_APPEND_ENTRIES: Final = 3
+_APPEND_REPLY: Final = 4
+_HEARTBEAT_REPLY: Final = 6
+_TRANSFER_NOW: Final = 7
+_SNAPSHOT_CHUNK: Final = 8
+_SNAPSHOT_REPLY: Final = 9
+_STATE_HASH: Final = 10
+_LEADER_LOST: Final = 15
+# Flags that were added later are in the tag, so a message without them keeps the form that older programs read.
 VOTE_BEHIND = 11
 """The tag of a `VoteReply` with `behind`."""
 HEARTBEATS = {(False, False): 5, (True, False): 12, (False, True): 13, (True, True): 14}
@@ -310,18 +322,22 @@ def unpack_membership(value: Any) -> Membership:
     """Decode a membership. Raises `CodecError`. One of an unknown level may have more fields."""
 
     def members(items: Any) -> tuple[Member, ...]:
-        return tuple(Member(_int(i), _int(n)) for i, n in (array(m, 2) for m in array(items)))
+        pairs = (array(item, 2) for item in array(items))
+        return tuple(Member(_int(peer), _int(incarnation)) for peer, incarnation in pairs)
 
+    # The full form is [voters, learners, level, next id, additions]. Each of the last three exists only from some level
+    # on, and the last two are written only if they are needed.
     level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
-    recorded = features.RECORDED_REQUESTS <= level <= LEVEL and len(value) == 5
-    numbered = recorded or (features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4)
-    additions = tuple(map(_addition, array(value[4]))) if recorded else ()
-    length = 3 if level >= features.STORED_LEVELS else 2
-    voters, learners = array(value, None if level > LEVEL or numbered else length)[:2]
+    has_additions = features.RECORDED_REQUESTS <= level <= LEVEL and len(value) == 5
+    numbered = has_additions or (features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4)
+    additions = tuple(map(_addition, array(value[4]))) if has_additions else ()
+    plain_length = 3 if level >= features.STORED_LEVELS else 2
+    # An unknown level must decode, so that the caller can ask for a newer program instead of reporting damage.
+    voters, learners = array(value, None if level > LEVEL or numbered else plain_length)[:2]
     try:
         return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0, additions)
     except CodecError:
-        raise
+        raise  # it is a `ValueError` too, and has its text already
     except ValueError as error:
         raise CodecError(f"not a membership: {error}") from error
 
@@ -370,29 +386,30 @@ def encode_message(message: Message) -> list[Any]:
     """The array for a message. `dumps` encodes it as a part of a frame."""
     match message:
         case RequestVote(term, last, pre, transfer):
-            return [1, term, pack_log_id(last), pre, transfer]
+            return [_REQUEST_VOTE, term, pack_log_id(last), pre, transfer]
         case VoteReply(term, granted, pre, time_ms, wall_ms, behind):
-            return [VOTE_BEHIND if behind else 2, term, granted, pre, time_ms, wall_ms]
+            return [VOTE_BEHIND if behind else _VOTE_REPLY, term, granted, pre, time_ms, wall_ms]
         case AppendEntries(term, prev, entries, commit, context):
             packed = [pack_entry(e) for e in entries]
-            return [3, term, pack_log_id(prev), packed, commit, context]
+            return [_APPEND_ENTRIES, term, pack_log_id(prev), packed, commit, context]
         case AppendReply(term, match, prev_index, hint, conflict_term, context, counts):
-            return [4, term, match, prev_index, hint, conflict_term, context, counts]
+            return [_APPEND_REPLY, term, match, prev_index, hint, conflict_term, context, counts]
         case Heartbeat(term, commit, context, keep_from, idle, time_ms, needed, no_lease):
             return [HEARTBEATS[needed, no_lease], term, commit, context, keep_from, idle, time_ms]
         case HeartbeatReply(term, match, context, counts, no_space, needs_snapshot, received):
-            return [6, term, match, context, counts, no_space, needs_snapshot, received]
+            return [_HEARTBEAT_REPLY, term, match, context, counts, no_space, needs_snapshot, received]
         case TransferNow(term):
-            return [7, term]
+            return [_TRANSFER_NOW, term]
         case LeaderLost(term, last):
-            return [15, term, pack_log_id(last)]
+            return [_LEADER_LOST, term, pack_log_id(last)]
         case SnapshotChunk(term, (incarnation, at), membership, number, last, data, crc, size_bytes, may_drop_state):
             name = [incarnation, pack_log_id(at)]
-            return [8, term, name, pack_membership(membership), number, last, data, crc, size_bytes, may_drop_state]
+            members = pack_membership(membership)
+            return [_SNAPSHOT_CHUNK, term, name, members, number, last, data, crc, size_bytes, may_drop_state]
         case SnapshotReply(term, (incarnation, at), wanted, installed, after, space):
-            return [9, term, [incarnation, pack_log_id(at)], wanted, installed, after, int(space)]
+            return [_SNAPSHOT_REPLY, term, [incarnation, pack_log_id(at)], wanted, installed, after, int(space)]
         case StateHash(term, at, state_hash):
-            return [10, term, pack_log_id(at), state_hash]
+            return [_STATE_HASH, term, pack_log_id(at), state_hash]
 
 
 def _append_entries(term: Any, prev: Any, entries: Any, commit: Any, context: Any) -> Message:
@@ -463,22 +480,23 @@ def _snapshot_reply(term: Any, snapshot: Any, wanted: Any, installed: Any, after
 
 
 _DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
-    1: (
+    _REQUEST_VOTE: (
         4,
         lambda t, last, pre, tr: RequestVote(_int(t), unpack_log_id(last), _bool(pre), _bool(tr)),
     ),
-    2: (5, _vote_reply),
+    _VOTE_REPLY: (5, _vote_reply),
     VOTE_BEHIND: (5, partial(_vote_reply, behind=True)),
-    3: (5, _append_entries),
-    4: (7, _append_reply),
+    _APPEND_ENTRIES: (5, _append_entries),
+    _APPEND_REPLY: (7, _append_reply),
     **{tag: (6, partial(_heartbeat, flags)) for flags, tag in HEARTBEATS.items()},
-    6: (7, _heartbeat_reply),
-    7: (1, lambda t: TransferNow(_int(t))),
-    8: (9, _snapshot_chunk),
-    9: (6, _snapshot_reply),
-    10: (3, lambda t, at, state_hash: StateHash(_int(t), unpack_log_id(at), _bytes(state_hash))),
-    15: (2, lambda t, last: LeaderLost(_int(t), unpack_log_id(last))),
+    _HEARTBEAT_REPLY: (7, _heartbeat_reply),
+    _TRANSFER_NOW: (1, lambda t: TransferNow(_int(t))),
+    _SNAPSHOT_CHUNK: (9, _snapshot_chunk),
+    _SNAPSHOT_REPLY: (6, _snapshot_reply),
+    _STATE_HASH: (3, lambda t, at, state_hash: StateHash(_int(t), unpack_log_id(at), _bytes(state_hash))),
+    _LEADER_LOST: (2, lambda t, last: LeaderLost(_int(t), unpack_log_id(last))),
 }
+"""The number of fields and the decoder, by tag."""
 
 
 def decode_message(value: Any) -> Message:

@@ -91,15 +91,16 @@ class RaftCore:
         state = self.state
         due = INFINITY
         if state.durability.in_flight_since is not None and not state.stalled:
-            stalled = state.durability.in_flight_since + state.config.storage_stall_s
-            due = min(stalled, state.now + state.config.election_min_s)  # see `CoreState.at`
+            stalls_at = state.durability.in_flight_since + state.config.storage_stall_s
+            # Regular calls during a save let `CoreState.at` tell a paused process from a slow disk.
+            due = min(stalls_at, state.now + state.config.election_min_s)
         match state.role:
             case Leader() as leader:
                 due = min(due, leader.next_heartbeat, leader.ask_due, leader.read_due(state.config.read_hedge_s))
-                since = state.durability.in_flight_since
+                saving_since = state.durability.in_flight_since
                 # Once a save is slow, each heartbeat checks it.
-                if since is not None and state.now < since + state.config.storage_slow_s:
-                    due = min(due, since + state.config.storage_slow_s)
+                if saving_since is not None and state.now < saving_since + state.config.storage_slow_s:
+                    due = min(due, saving_since + state.config.storage_slow_s)
                 if leader.transfer_to is not None:
                     due = min(due, leader.transfer_until)
             case Follower():
@@ -118,33 +119,37 @@ class RaftCore:
         """
         state = self.state
         state.at(now)
-        since = state.durability.in_flight_since
-        if since is not None and now >= since + state.config.storage_stall_s and not state.stalled:
-            state.mark("storage stalled")
-            self.storage_failed()
-        if since is not None and now >= since + state.config.storage_slow_s:
-            self._hand_over(now, (now - since) / 2)
+        saving_since = state.durability.in_flight_since
+        if saving_since is not None:  # rule 6
+            if now >= saving_since + state.config.storage_stall_s and not state.stalled:
+                state.mark("storage stalled")
+                self.storage_failed()
+            if now >= saving_since + state.config.storage_slow_s:
+                self._hand_over(now, (now - saving_since) / 2)
         self._check_quorum(now)
         match state.role:
             case Leader() as leader:
                 if leader.transfer_to is not None and now >= leader.transfer_until:
-                    leader.transfer_to = None
+                    leader.transfer_to = None  # or it would go on refusing proposals
                     state.mark("transfer timed out")
                 if now >= leader.next_heartbeat:
                     member_rules.promote(state, leader, now)
                     leadership.on_heartbeat_time(state, leader, now)
                 else:
+                    # Between heartbeats, a late read or append may need an extra one.
                     leadership.hedge(state, leader, now)
             case Follower() | Candidate() as role:
                 if not state.may_campaign:
                     pass
                 elif now >= state.election_deadline:
-                    if election.campaign(state, now):
+                    won_pre_vote = election.campaign(state, now)  # at once only if it is the only voter
+                    if won_pre_vote:
                         election.campaign(state, now, pre=False)
                 elif now >= failover.turn_due(state):
+                    # A majority has found the leader dead, so nobody waits for the timeout.
                     failover.take_turn(state, now)
                 elif isinstance(role, Candidate) and now >= role.ask_due:
-                    election.ask_again(state, role, now)
+                    election.ask_again(state, role, now)  # a request or its reply may be lost
 
     def _hand_over(self, now: float, within_s: float) -> None:
         """Give up the leadership because this peer's disk is slow, and tell the voter with the longest log to take over.
@@ -232,6 +237,7 @@ class RaftCore:
         state = self.state
         if message.term > state.term:
             match message:
+                # A pre-vote and its grant name a term that nobody has begun yet.
                 case RequestVote(pre=True):
                     return True
                 case VoteReply(pre=True, granted=True):
@@ -266,6 +272,7 @@ class RaftCore:
                     self._on_won(now)
             case AppendEntries() | Heartbeat() | SnapshotChunk():
                 if isinstance(state.role, Leader):
+                    # The terms are equal here. One term has two leaders only if a peer has forgotten its vote.
                     rollback.on_second_leader(state, sender, now)
                 else:
                     self._from_leader(sender, message, now)
@@ -615,12 +622,14 @@ class RaftCore:
             if state.role.queued:
                 leadership.begin_round(state, state.role, state.now)
             leadership.replicate(state, state.role, state.now)
+        # Before the save is put together, so that it includes the new mode.
         if state.mode is Mode.RECOVERING:
             self._maybe_recovered()
         save = self._begin_save() if state.durability.save_due and not state.stalled else None
         if state.durability.promises:
             self._release(state.now)
         committed: tuple[Entry, ...] = ()
+        # Rule 5. Besides, entries need a state to be applied to: one that is neither lost nor being replaced.
         upto = min(state.commit, state.durability.stable)
         if (
             upto > state.delivered
@@ -655,18 +664,19 @@ class RaftCore:
     def _begin_save(self) -> Save | None:
         state = self.state
         durability = state.durability
-        with_log = durability.dirty is not None and state.installing is None
-        if not with_log and durability.hard_durable:
+        # The installation of a snapshot rewrites the log on disk. Meanwhile only the hard state is saved.
+        first = durability.dirty if state.installing is None else None
+        if first is None and durability.hard_durable:
             return None
         entries: tuple[Entry, ...] = ()
         last = state.log.last.index
         covered = durability.stable  # the last entry that is durable after this save
-        if with_log and durability.dirty is not None and durability.dirty <= last:
-            entries = state.log.slice(durability.dirty, last, state.config.effects_bytes_max)
-        if with_log and durability.dirty is not None:
-            covered = entries[-1].id.index if entries else durability.dirty - 1
-        if with_log:
+        if first is not None:
+            if first <= last:  # otherwise the save only truncates
+                entries = state.log.slice(first, last, state.config.effects_bytes_max)
+            covered = entries[-1].id.index if entries else first - 1
             durability.log_end = state.log.id_at(covered)
             state.highest = max(state.highest, durability.log_end)
+        # A start trusts the stored commit index, so it must not reach beyond the entries that are stored with it.
         hard = state.hard(min(state.commit, covered))
-        return durability.begin(hard, entries, with_log=with_log, last=last, now=state.now)
+        return durability.begin(hard, entries, with_log=first is not None, last=last, now=state.now)

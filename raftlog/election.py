@@ -124,17 +124,19 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if message.pre and isinstance(role, Follower) and now < role.asked_until and not state.loss.lost:
         return  # the leader has had no time to answer yet
     if message.pre:
+        # A pre-vote binds nobody, so an earlier vote does not matter, and the reply waits for no save.
         grant = (
             message.term > state.term
             and up_to_date
             and state.may_vote
             and not sticky(state, now)
-            and now >= state.quiet_until
+            and now >= state.quiet_until  # after a restart, it may have forgotten that it heard a leader
         )
         if grant:
             _give_way(state, sender, message, now)
         state.send(sender, VoteReply(message.term if grant else state.term, grant, pre=True))
         return
+    # A candidate whose reply was lost asks again, and gets the same vote.
     free = state.vote is None or state.vote == sender
     grant = (
         message.term == state.term
@@ -142,8 +144,8 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         and up_to_date
         and state.may_vote
         and now >= state.quiet_until
-        and state.leader is None
-        and (message.transfer or not sticky(state, now))
+        and state.leader is None  # otherwise this term's election is decided
+        and (message.transfer or not sticky(state, now))  # a leader that hands over has given up its lease
     )
     if not grant:
         state.send(sender, VoteReply(state.term, False))
@@ -155,6 +157,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if isinstance(state.role, Candidate):  # it was a pre-candidate
         state.follow(None, now)
     state.reset_election_timer(now)
+    # The winner sets the group's time from its voters' guesses, and trusts one less that lacks entries.
     behind = state.log.last < message.last and state.committed_level >= features.VOTES_SAY_BEHIND
     state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))
 
@@ -185,9 +188,9 @@ def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: flo
         state.voters[sender] = VoterTime(group_ahead_ms, guess_ms - own_ms)  # also if this peer has won already
     if not isinstance(role, Candidate) or role.pre != message.pre:
         return False
-    asked = state.term + 1 if role.pre else state.term
-    if message.granted and message.term != asked:
-        return False
+    asked_term = state.term + 1 if role.pre else state.term
+    if message.granted and message.term != asked_term:
+        return False  # granted for another election
     role.votes[sender] = message.granted or role.votes.get(sender, False)  # a late refusal does not cancel a vote
     if won(state):
         return True

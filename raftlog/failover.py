@@ -62,18 +62,20 @@ def _plan_turn(state: CoreState, now: float) -> None:
         return
     term, leader = loss.without_lease
     if term != state.term:
-        return
+        return  # the loss was in an earlier term
     others = [voter.id for voter in state.membership.voters if voter.id not in (state.me, leader)]
     since = now - state.config.election_min_s  # the sender of an older report may have heard the leader again
-    logs = {
-        peer: one.last for peer, one in loss.reports.items() if peer in others and one.term == term and one.at > since
+    log_ends = {
+        peer: report.last
+        for peer, report in loss.reports.items()
+        if peer in others and report.term == term and report.at > since
     }
-    if 1 + len(logs) < state.membership.quorum:
+    if 1 + len(log_ends) < state.membership.quorum:
         return
     # A voter that has not reported yet may be about to. It keeps the place that its number gives it.
-    own = state.log.last
-    before = sum((logs.get(peer, own), -peer) > (own, -state.me) for peer in others)
-    turn_at = now + before * state.config.heartbeat_s / TURNS_PER_HEARTBEAT
+    own_end = state.log.last
+    turns_before = sum((log_ends.get(peer, own_end), -peer) > (own_end, -state.me) for peer in others)
+    turn_at = now + turns_before * state.config.heartbeat_s / TURNS_PER_HEARTBEAT
     loss.turn_at = min(loss.turn_at, turn_at)
 
 

@@ -62,7 +62,7 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
     Entries are removed only if a term differs, so a delayed message removes nothing."""
     role = hear(state, sender, now)
     if state.installing is not None:
-        return
+        return  # a snapshot is replacing the log; the leader sends the entries again
     prev, entries = message.prev, message.entries
     if prev.index < state.log.base.index:  # compacted here, so committed: only entries after the base can be new
         skip = min(state.log.base.index - prev.index, len(entries))
@@ -77,17 +77,20 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
     if term != prev.term:
         assert term is not None
         if prev.index <= state.commit:
+            # Raft rules this out, and a refusal would make the leader overwrite a committed entry.
             rollback.lacks_committed(state, sender, LogId(term, prev.index))
         else:
             _refuse(state, sender, message, state.log.first_index_of_term(prev.index, state.commit), term)
         return
+    # A leader that went back in time may have given other entries the positions that this log has already.
     if prev.index < state.log.last.index and rollback.contradicts(state, sender, entries, now):
         return
     _take(state, entries)
     match = message.prev.index + len(message.entries)
     role.match = max(role.match, match)
-    state.raise_commit(min(message.commit, match))
+    state.raise_commit(min(message.commit, match))  # entries beyond `match` may be an older leader's
     if not message.entries and message.commit and state.went_back:
+        # An empty append with a commit index is a release: it names the position from which this peer may vote again.
         rollback.on_release(state, message.prev)
     reply = AppendReply(state.term, match, context=message.context, counts=state.mode is Mode.VOTER)
     state.promise(sender, reply, match)
@@ -129,6 +132,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     """
     role = hear(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
     state.keep_from = message.keep_from
+    # Below that level no leader sets `needed`, so False would mean nothing.
     if message.needed or state.committed_level >= features.NEEDED_PEERS:
         role.needed = message.needed
     if message.no_lease:
@@ -136,6 +140,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     if message.time_ms:
         state.hear_time(message.time_ms)
     last = state.log.last
+    # This peer has acknowledged `commit`, so a shorter log proves that its disk is an old copy.
     if message.commit > last.index and state.mode is Mode.VOTER:
         rollback.go_back(state)
     if state.installing is None:
@@ -144,7 +149,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
         state.raise_commit(min(message.commit, held))
     _answer(state, sender, role, message.context)
     if state.went_back:
-        rollback.report(state, sender, message.context)
+        rollback.report(state, sender, message.context)  # with each reply, until a leader releases it
 
 
 def _answer(state: CoreState, leader: PeerId, role: Follower, context: int) -> None:

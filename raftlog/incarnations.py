@@ -52,15 +52,16 @@ def refusal(committed: Membership, latest: Membership, sender: Sender, *, reques
     """
     if committed.has_removed(sender.id):
         return f"peer {sender.id} is no member of this group"
-    agreed, added = committed.incarnation_of(sender.id), latest.addition_of(sender.id)
-    if not latest.voters:
+    agreed = committed.incarnation_of(sender.id)
+    added = latest.addition_of(sender.id)
+    if not latest.voters:  # the receiver has no log yet
         lowest = first
     elif request and sender.yields:
-        lowest = agreed or 0
+        lowest = agreed or 0  # rule 2: only a committed replacement counts
     elif agreed is None and not (added and added.disk):  # a disk is admitted only after its learner is committed
         lowest = 0
     else:
-        lowest = latest.incarnation_of(sender.id) or agreed or 0
+        lowest = latest.incarnation_of(sender.id) or agreed or 0  # rule 1: an uncommitted one counts too
     if sender.incarnation < lowest:
         return f"peer {sender.id} has incarnation {sender.incarnation}; the membership says {lowest}"
     return ""

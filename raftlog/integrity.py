@@ -86,19 +86,21 @@ class Comparison:
                 self.undecided = None
 
     def _judge(self, at: LogId, membership: Membership) -> None:
-        told = {m.id: known[at] for m in membership.voters if at in (known := self._hashes.get(m.id, {}))}
-        if len(told) < 2 or at < self.agreed:
-            return
-        best, count = min(Counter(told.values()).items(), key=lambda item: (-item[1], item[0]))
+        """Compare the voters' hashes at `at`, and update `agreed`, `diverged` and `undecided`."""
+        hashes = {m.id: known[at] for m in membership.voters if at in (known := self._hashes.get(m.id, {}))}
+        if len(hashes) < 2 or at < self.agreed:
+            return  # nothing to compare, or a later position has been judged
+        commonest, count = min(Counter(hashes.values()).items(), key=lambda item: (-item[1], item[0]))
         if count >= membership.quorum:
             self.agreed = at
-            self.diverged = {peer: at for peer, found in sorted(told.items()) if found != best} | {
-                peer: where for peer, where in self.diverged.items() if peer not in told
-            }
+            differing = {peer: at for peer, state_hash in sorted(hashes.items()) if state_hash != commonest}
+            # Only a matching hash clears a peer that has diverged before.
+            not_cleared = {peer: where for peer, where in self.diverged.items() if peer not in hashes}
+            self.diverged = differing | not_cleared
             if self.undecided is not None and self.undecided <= at:
                 self.undecided = None
-        elif count < len(told):
-            self.undecided = at
+        elif count < len(hashes):
+            self.undecided = at  # without a majority nobody is blamed
 
 
 class _Node(Protocol):
@@ -246,20 +248,24 @@ class Scrub:
     # --- log/ --------------------------------------------------------------------------------------------------------
 
     def _repair(self, error: CorruptRecord) -> None:
+        """Rewrite or delete a damaged record of log/, and report it. An error without a key concerns the whole table."""
         node, table, key = self._node, error.table, error.key
         number = int.from_bytes(key, "big")
         name = str(number) if table in ("entries", "journal") else key.decode("ascii", "replace")
         if (table, key) in (("meta", b"hard"), ("journal", HARD_COPY)):
-            node.save_again()
+            node.save_again()  # a save writes both copies of the hard state
         elif table == "entries" and key and number <= node.core.state.log.base.index:
+            # A compacted entry is no longer in memory, so it cannot be written again.
             node.maintenance.damaged(number)
             node.trouble(f"log/entries, record {name}: {error.why}: deleted; only peers that are behind needed it")
             return
         elif table == "entries":
             self._write_entry(number)
         elif table == "journal" and key:
+            # Nor is a line of the journal in memory.
             node.log.submit(lambda txn: txn.delete("journal", key), self._done, REWRITE)
         elif (table, key) == ("meta", b"clock"):
+            # The deletion is for a peer that does not know the time, and so stores none.
             node.log.submit(lambda txn: txn.delete("meta", key), self._done, REWRITE)
             node.store_time(ALWAYS)
         elif table == "meta":

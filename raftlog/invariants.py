@@ -63,26 +63,37 @@ def _check_positions(core: RaftCore, state: CoreState) -> None:
 
 
 def _check_durability(core: RaftCore, state: CoreState) -> None:
-    durability, last = state.durability, state.log.last.index
-    save, stable, dirty = durability.in_flight, durability.stable, durability.dirty
+    durability = state.durability
+    last = state.log.last.index
+    save = durability.in_flight
+    stable = durability.stable
+    dirty = durability.dirty
     if durability.durable_generation > durability.generation:
         raise _broken(
             core, f"hard state {durability.durable_generation} is durable, the newest is {durability.generation}"
         )
     if (save is None) != (durability.in_flight_since is None):
         raise _broken(core, f"save {save} has no start time")
+    # `dirty` is last + 1 after a truncation that no entry has followed.
     if dirty is not None and not (stable < dirty <= last + 1):
         raise _broken(core, f"dirty {dirty}, stable {stable}, last {last}")
-    if stable < last and not (dirty is not None and dirty <= stable + 1):
-        covered = save is not None and save.first is not None and save.first <= stable + 1
-        end = save.first + len(save.entries) if save is not None and save.first is not None else 0
-        if not covered or (last + 1 if dirty is None else dirty) > end:
+    # The next save begins at `dirty`. The entries between `stable` and there must be in the present one.
+    next_save_from = last + 1 if dirty is None else dirty
+    if stable + 1 < next_save_from:
+        is_being_saved = (
+            save is not None
+            and save.first is not None
+            and save.first <= stable + 1
+            and next_save_from <= save.first + len(save.entries)
+        )
+        if not is_being_saved:
             raise _broken(
                 core,
                 f"entries {stable + 1}..{last} are neither durable nor in a save: under way is {save}, dirty {dirty}",
             )
     for promise in durability.promises:
-        if promise.term >= state.term and (promise.term != state.term or promise.index > last):
+        # A promise of an older term is never sent, so its entries may be gone.
+        if promise.term > state.term or (promise.term == state.term and promise.index > last):
             raise _broken(core, f"promise {promise} is beyond the log, which ends at {last}")
 
 
@@ -92,9 +103,10 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
         raise _broken(core, f"it leads, but voted for {state.vote}")
     if not state.electable and state.installing is None:
         raise _broken(core, "it leads, but is not electable")
-    start = state.log.term_at(leader.term_start)
-    if start != state.term and (start is not None or leader.term_start >= state.log.base.index):
-        raise _broken(core, f"its term starts at {leader.term_start}, but the log has term {start} there")
+    first_term = state.log.term_at(leader.term_start)
+    is_compacted = first_term is None and leader.term_start < state.log.base.index
+    if first_term != state.term and not is_compacted:
+        raise _broken(core, f"its term starts at {leader.term_start}, but the log has term {first_term} there")
     if leader.progress.keys() != {peer for peer in state.membership.peers if peer != state.me}:
         raise _broken(
             core, f"it has the progress of peers {sorted(leader.progress)}, but the others are {state.peers()}"
@@ -225,7 +237,7 @@ def check_step(before: Before, core: RaftCore) -> Before:
     if after.now < before.now:
         raise _broken(core, f"time went back: {before.now} -> {after.now}")
     if after[1:] == before[1:]:
-        return after
+        return after  # only the time has changed
     if after.me != before.me or after.boot != before.boot:
         raise _broken(core, f"the last look was at peer {before.me}, start {before.boot}")
     if after.term < before.term:
@@ -243,7 +255,7 @@ def check_step(before: Before, core: RaftCore) -> Before:
         or after.durable_generation < before.durable_generation
     ):
         raise _broken(core, f"a position went back: {before} -> {after}")
-    if after.ticket != 0 and after.ticket < before.ticket:
+    if after.ticket != 0 and after.ticket < before.ticket:  # 0 means that no save is under way
         raise _broken(core, f"the number of the save went back: {before.ticket} -> {after.ticket}")
     _check_log_step(core, before, after)
     if after.role is RaftRole.LEADER and before.role is RaftRole.LEADER and before.term == after.term:
@@ -253,12 +265,14 @@ def check_step(before: Before, core: RaftCore) -> Before:
 
 def _check_log_step(core: RaftCore, before: Before, after: Before) -> None:
     log = core.state.log
-    if before.commit.index >= log.base.index:
-        now = log.id_at(before.commit.index)
-        if now != before.commit:
-            raise _broken(core, f"the committed entry {before.commit} became {now}")
+    if before.commit.index >= log.base.index:  # otherwise it was compacted since
+        present = log.id_at(before.commit.index)
+        if present != before.commit:
+            raise _broken(core, f"the committed entry {before.commit} became {present}")
+    # A truncation lowers `stable`, but never removes a committed entry.
     if after.stable < min(before.stable, before.commit.index):
         raise _broken(core, f"committed entries are no longer durable: stable fell to {after.stable}")
+    # A leader only appends within its term. Its tail also changes when entries are committed, so ask the log.
     if before.tail and after.tail[: len(before.tail)] != before.tail and after.term <= before.term:
         for at in (entry.id for entry in before.tail):
             if at.index > log.base.index and (to := log.term_at(at.index)) != at.term:
@@ -317,8 +331,9 @@ def check_effects(core: RaftCore, effects: Effects) -> None:
             raise _broken(core, f"it still has a promise of another term: {promise}")
     for envelope in effects.send:
         message = envelope.message
-        early = isinstance(message, (RequestVote, VoteReply)) and message.pre
-        if not early and message.term > state.term:
+        # A pre-vote names the term that its candidate would begin.
+        is_pre_vote = isinstance(message, (RequestVote, VoteReply)) and message.pre
+        if not is_pre_vote and message.term > state.term:
             raise _broken(core, f"it sent a message of a future term: {message}")
         match message:
             case AppendReply(match=int(index)) | HeartbeatReply(match=index):
@@ -374,12 +389,14 @@ class GroupWitness:
             self._voters = state.commit, len(state.committed_membership.voters)
         if state.times_gone_back:
             self._check_went_back(core)
+        # Each leader is checked once, when it is first seen in its term.
         if isinstance(state.role, Leader) and self.leaders.get(state.term) != state.me:
             other = self.leaders.setdefault(state.term, state.me)
             self.latest = max(self.latest, state.term)
             if other != state.me:
                 raise _broken(core, f"two leaders in one term: peer {other} already led term {state.term}")
             self._check_complete(core)
+        # Only newly committed entries are compared. After a restart all are, because they come from the disk.
         seen = self._seen.get((state.me, state.boot), state.log.base.index)
         if state.commit <= seen:
             return
@@ -387,6 +404,7 @@ class GroupWitness:
             known = self.committed.setdefault(entry.index, entry)
             if known != entry:
                 raise _broken(core, f"two committed entries at one index: {entry.id} and {known.id}")
+            # Only the leaders of later terms must have the entry (`_check_complete`).
             before = self.committed_in.get(entry.index)
             self.committed_in[entry.index] = state.term if before is None else min(before, state.term)
         self._seen[state.me, state.boot] = state.commit

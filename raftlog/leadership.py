@@ -154,14 +154,17 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
             if progress.next <= state.log.base.index:
                 _send_older(state, peer, progress)
                 break
-            message, most = shared.get(progress.next), min(state.config.append_bytes_max, progress.window.size_bytes)
-            if message is None or (len(message.entries) > 1 and _bytes_of(state, message) > most):
-                entries = state.log.slice(progress.next, last, most)
+            message = shared.get(progress.next)
+            bytes_max = min(state.config.append_bytes_max, progress.window.size_bytes)
+            # Another peer's message may be too long for this peer's link. A single entry is sent whatever its size.
+            if message is None or (len(message.entries) > 1 and _bytes_of(state, message) > bytes_max):
+                entries = state.log.slice(progress.next, last, bytes_max)
                 prev = state.log.id_at(progress.next - 1)
                 message = AppendEntries(state.term, prev, entries, state.commit, leader.context)
                 shared[progress.next] = message
             state.send(peer, message)
-            end, size = message.entries[-1].id.index, _bytes_of(state, message)
+            end = message.entries[-1].id.index
+            size = _bytes_of(state, message)
             progress.sent(SentAppend(end, size, now, leader.context, progress.inflight_bytes))
             leader.ask_due = min(leader.ask_due, now + state.config.read_hedge_s)
     if leader.transfer_to is not None:
@@ -719,18 +722,21 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
     membership = state.membership
     known = membership.incarnation_of(peer)
     if known is None or not membership.is_voter(peer):
-        learns = "" if known is None else ": it is still being added, so go on with that"
-        return f"peer {peer} is not a voter of this group{learns}"
+        advice = "" if known is None else ": it is still being added, so go on with that"
+        return f"peer {peer} is not a voter of this group{advice}"
     if peer == state.me:
         return f"peer {peer} leads: it has not lost its disk"
+    # The lost disk may have voted. Only an entry that a majority commits without it makes that harmless.
     if len(membership.voters) - 1 < membership.quorum:
         return f"a group of {len(membership.voters)} has {NO_MAJORITY} {peer}: it cannot replace this peer safely"
+    # Peers shut the old disk out by its lower incarnation, and take a distant one for a member of another group.
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"
     if membership.level >= features.MEMBER_CHANGES and not membership.is_near(incarnation):
         return f"incarnation {incarnation} is not near to that of a member"
     if not may_change_membership(state, leader):
         return "the leader or the membership has just changed: try again in a moment"
+    # The entry must come after all that the old disk has done (see `shardkv.raftlog.membership`).
     if now - leader.progress[peer].heard < state.config.election_max_s:
         return f"peer {peer} is still running: stop it first"
     return ""

@@ -72,18 +72,22 @@ def add_learner(
         return NOT_NOW
     recorded = members.addition_of(new.id)
     if members.level < features.RECORDED_REQUESTS or asked is None:
-        if why := _against_adding(members, new) or (NEEDS_NEWER if recorded else ""):
+        if why := _against_adding(members, new):
             return ReplacementRefused(why, later=False)
+        if recorded:  # this way would give a second disk the same incarnation
+            return ReplacementRefused(NEEDS_NEWER, later=False)
         after = replace(members, learners=(new,))
     else:
-        outcome = (_with_disk if asked.disk else _with_request)(members, new, asked)
+        outcome = _with_disk(members, new, asked) if asked.disk else _with_request(members, new, asked)
         if isinstance(outcome, str):
             return ReplacementRefused(outcome, later=False)
-        if outcome == members:
+        if outcome == members:  # a repeated request, whose change is committed
             return state.log.id_at(state.commit)
-        if not asked.disk:
+        if not asked.disk:  # it admits no disk, so a learner that runs is no obstacle
             return _change(state, leader, outcome, time_ms, now)
         after = outcome
+    # The caller will make a new disk, so no earlier one may still run. A new `Progress` counts as heard, so only `match`
+    # shows that there is such a disk.
     progress = leader.progress.get(new.id)
     if progress is not None and progress.match and now - progress.heard < state.config.election_max_s:
         return ReplacementRefused(f"peer {new.id} is running already")

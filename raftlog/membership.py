@@ -153,15 +153,20 @@ def next_disk_ids(me: PeerId, mine: DiskIds, members: Sequence[PeerId], answers:
     has_list = len(mine.ids) == len(members)
     lists = {peer: theirs for peer, theirs in answers.items() if len(theirs.ids) == len(members)}
     for peer, theirs in answers.items():
+        # A list never changes, so one without this disk has an earlier one. And nobody is formed before every member has
+        # a list, so a peer without one must have lost it.
         if (peer in lists and theirs.ids.get(me) != mine.ids[me]) or (theirs.formed and not has_list):
             raise DiskWasLost(f"peer {peer} knows another disk for this peer")
-    if not has_list:
+    if not has_list:  # step 1
         if lists:
             return DiskIds(next(iter(lists.values())).ids, formed=False)
         if len(answers) == len(members) - 1:
-            return DiskIds({**mine.ids, **{peer: theirs.ids[peer] for peer, theirs in answers.items()}}, formed=False)
+            their_ids = {peer: theirs.ids[peer] for peer, theirs in answers.items()}
+            return DiskIds({**mine.ids, **their_ids}, formed=False)
         return mine
-    return DiskIds(mine.ids, formed=len(lists) == len(members) - 1 or any(theirs.formed for theirs in lists.values()))
+    # Step 2. A formed member proves that all have a list, even if some are down now.
+    all_have_lists = len(lists) == len(members) - 1 or any(theirs.formed for theirs in lists.values())
+    return DiskIds(mine.ids, formed=all_have_lists)
 
 
 def refuse_if_outgrown(state: CoreState, disk_ids: DiskIds, caller: PeerId) -> None:
@@ -216,7 +221,7 @@ class Formation:
 
     async def _round(self, others: Sequence[PeerId]) -> dict[PeerId, DiskIds]:
         """Ask all other members once. Returns the answers by peer."""
-        found: dict[PeerId, DiskIds] = {}
+        answers: dict[PeerId, DiskIds] = {}
 
         async def one(peer: PeerId) -> None:
             try:
@@ -224,12 +229,12 @@ class Formation:
             except (CallFailed, CodecError):
                 return
             if disk_ids.formed or peer in disk_ids.ids:
-                found[peer] = disk_ids
+                answers[peer] = disk_ids
 
         async with trio.open_nursery() as nursery:
             for peer in others:
                 nursery.start_soon(one, peer)
-        return {peer: found[peer] for peer in others if peer in found}
+        return {peer: answers[peer] for peer in others if peer in answers}
 
 
 # --- a lost disk -----------------------------------------------------------------------------------------------------

@@ -422,11 +422,12 @@ class Node:
         if self.lease_reads and (early or caller is None) and not self._stopping:
             again = partial(self.when_readable, read, done, early=early, caller=caller)
             if caller is not None and (caller.gone or caller.postpone(again)):
-                return
+                return  # the client has left, or must first receive its earlier replies
             value = read(self.rsm.view)
             if self.clock() < self.core.lease_until():  # sampled after the value was read
                 done(value)
                 return
+        # Without a valid lease, a majority must confirm this leader.
         self._reads.add(read, done, caller, early=early)
         self.wake()
 
@@ -548,7 +549,9 @@ class Node:
         return due if self.maintenance.due is None else min(due, self.maintenance.due)
 
     def _turn(self, *, timed: bool = True) -> None:
-        self._in_turn, self._has_saved = True, False
+        """Give the core its input, and carry out its effects. A turn that another task runs (`at_once`) is not `timed`."""
+        self._in_turn = True
+        self._has_saved = False
         if timed or not self._backlog.entries:  # turns that others begin may follow each other closely
             self._backlog.begin_turn()
         core = self.core
@@ -565,21 +568,23 @@ class Node:
         if self._submitted:
             self._propose()
         self._reads.ask()
+        # No timer fires while messages wait: a pause of this process would look like a silent leader.
         if timed and not self._inbox:
             now = self.clock()
             if now >= core.deadline():
                 if self.log.waits_for_space:
-                    core.save_waits(now)
+                    core.save_waits(now)  # a full disk must not count as one that hangs
                 if self.is_blocked():
                     self._pass_on(now)
                 core.on_time(now)
         self._carry_out_all()
+        # A follower saves CPU time by applying several entries at once. A timed turn ends that delay.
         if not timed and self._may_gather():
             self._gather_until = self._gather_until or self.clock() + GATHER_S
         else:
             self._gather_until = None
             while self._backlog.entries and self._apply():
-                self._carry_out_all()
+                self._carry_out_all()  # reads may have waited for these entries
         self._reads.work(long=timed)
         if core.state.stalled:
             self.fatal(StorageStalled(f"{StorageStalled.WORDS} {core.state.config.storage_stall_s} s"))
@@ -603,12 +608,17 @@ class Node:
         Nobody knows how fast another peer's database is, so the leadership goes round until it reaches a peer that can
         write. If there is none, it stays where it is after one round.
         """
-        state, (term, when, tried) = self.core.state, self._passed_on
-        role, again = state.role, term == state.term
-        if not isinstance(role, Leader) or role.transfer_to is not None or (not again and now < when + PASS_ON_AGAIN_S):
+        state = self.core.state
+        role = state.role
+        if not isinstance(role, Leader) or role.transfer_to is not None:
+            return
+        last_term, last_at, last_tried = self._passed_on
+        last_try_failed = last_term == state.term
+        if not last_try_failed and now < last_at + PASS_ON_AGAIN_S:
             return
         if able := [peer for peer in self._successors(role, now) if not role.progress[peer].no_space]:
-            to = min(able, key=lambda peer: (peer <= (tried if again else state.me), peer))
+            after = last_tried if last_try_failed else state.me
+            to = min(able, key=lambda peer: (peer <= after, peer))
             state.mark("handed over for a slow state")
             self._passed_on = (state.term, now, to)
             self.core.transfer(to, now)
@@ -692,11 +702,13 @@ class Node:
         return encode_operations(operations)
 
     def _propose(self) -> None:
+        """Propose as many queued operations as fit, in as few entries as the limits allow."""
         self._refuse_growing()
         fitting = self._fitting(len(self._submitted)) if self._submitted else 0
         if not fitting:
             return
-        submitted, self._submitted = self._submitted[:fitting], self._submitted[fitting:]
+        submitted = self._submitted[:fitting]
+        self._submitted = self._submitted[fitting:]
         self._submitted_bytes = sum(submitted_size(operation) for operation, _ in self._submitted)
         batches = [submitted] if fitting == 1 else [*in_batches(submitted, self.limits, self.rsm.machine.weight)]
         time_ms = self.time_ms()
@@ -704,12 +716,16 @@ class Node:
         outcomes = self.core.propose_many(proposals, self.clock())
         for batch, outcome in zip(batches, outcomes, strict=True):
             if isinstance(outcome, ProposalRefusal):
-                why = Shortage.BUSY if outcome is ProposalRefusal.BUSY else outcome.name.lower()
-                refused = NotLeader(self.leader()) if outcome is ProposalRefusal.NOT_LEADER else NotTaken(why)
+                refused = self._outcome_of_refusal(outcome)
                 for _, done in batch:
                     done(refused)
             else:
                 self.rsm.add_waiter(outcome, [op for op, _ in batch], [done for _, done in batch])
+
+    def _outcome_of_refusal(self, refusal: ProposalRefusal) -> NotLeader | NotTaken:
+        if refusal is ProposalRefusal.NOT_LEADER:
+            return NotLeader(self.leader())
+        return NotTaken(Shortage.BUSY if refusal is ProposalRefusal.BUSY else refusal.name.lower())
 
     def _carry_out_all(self) -> None:
         """Do everything that the Raft core asks for (send, save, apply) until it asks for nothing more. Messages are sent
@@ -722,6 +738,7 @@ class Node:
                 return
 
     def _carry_out(self, effects: Effects) -> None:
+        # The journal's lines come before the save, which writes them.
         if effects.events:
             self._note(effects.events)
         if self._journal.is_catching_up:
@@ -731,10 +748,11 @@ class Node:
         if effects.save is not None:
             self._save(effects.save)
         if effects.truncated is not None:
+            # The outcome is unknown: another peer may still have the entry, and commit it.
             self.rsm.fail_waiters(effects.truncated, "its entry was overwritten here")
         if effects.committed:
             self._backlog.add(effects.committed)
-            if self.is_leader():
+            if self.is_leader():  # clients wait for it; a follower saves first, and applies at the end of the turn
                 self._apply()
         for read in effects.reads:
             self._reads.answer(read)

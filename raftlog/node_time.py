@@ -114,17 +114,20 @@ class NodeTime:
         when they have paused.
         """
         node = self._node
-        if node.log.busy_since is None:
-            self.next_check = now + TIME_CHECK_S
-            state, rsm = node.core.state, node.rsm
-            usable = not (state.needs_snapshot or state.no_space) and state.installing is None
-            alarm = rsm.machine.alarm(rsm.overlay) if usable else None
-            may_be_early = (hooks := hooks_of(rsm.machine)) is not None and hooks._alarm_checks_time
-            if alarm is not None and may_be_early and node.is_leader() and self.group_clock.has_jumped():
-                # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs
-                # shorter than the others, and then their estimate of the time does not count in an election.
-                node.submit(own(alarm.command), lambda _: None)
-            self.store(ALONE if alarm is None else ALONE_IF_AWAITED)
+        if node.log.busy_since is not None:
+            return
+        self.next_check = now + TIME_CHECK_S
+        state, rsm = node.core.state, node.rsm
+        state_is_usable = not (state.needs_snapshot or state.no_space) and state.installing is None
+        alarm = rsm.machine.alarm(rsm.overlay) if state_is_usable else None
+        hooks = hooks_of(rsm.machine)
+        early_alarm_is_harmless = hooks is not None and hooks._alarm_checks_time
+        if alarm is not None and early_alarm_is_harmless and node.is_leader() and self.group_clock.has_jumped():
+            # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs
+            # shorter than the others, and then their estimate of the time does not count in an election.
+            node.submit(own(alarm.command), lambda _: None)
+        # While the state machine waits for a time, the stored one is also renewed when it is merely old.
+        self.store(ALONE if alarm is None else ALONE_IF_AWAITED)
 
     # --- the state machine's alarm -----------------------------------------------------------------------------------
 

@@ -51,7 +51,7 @@ class _Read:
     caller: Caller | None
     early: bool = False
     value: Any = _UNREAD
-    out: bool = True
+    unconfirmed: bool = True
     """Its heartbeat round is not confirmed yet."""
 
 
@@ -142,24 +142,24 @@ class NodeReads:
 
     def add_ready(self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None) -> None:
         """A read of this peer's present state. It needs no heartbeat round."""
-        self._add_answerable(_Read(read, done, caller, out=False))
+        self._add_answerable(_Read(read, done, caller, unconfirmed=False))
 
     def ask(self) -> None:
         """Pass the new reads to the core."""
         if self._new:
             asked, self._new = self._new, []
             self._node.core.read(asked, self._node.clock())
-            self._asked.extend(read for read in asked if read.early and read.out)
+            self._asked.extend(read for read in asked if read.early and read.unconfirmed)
 
     def answer(self, done: ReadDone) -> None:
         """A heartbeat round has ended: its reads are ready, or this peer does not lead."""
         reads: list[_Read] = done.token
         for read in reads:
-            read.out = False
+            read.unconfirmed = False
             if done.ready:
                 self._add_answerable(read)
             else:
-                self._told(read)
+                self._stop_counting(read)
                 read.done(NotLeader(self._node.leader()))
         reads.clear()
 
@@ -180,10 +180,10 @@ class NodeReads:
         if long and self.long:
             self._answer_long(view)
         if asked and not self._node.core.may_read_early():
-            asked.clear()
+            asked.clear()  # the state may be behind; the core still has these reads, and they are made after their round
         for _ in range(min(len(asked), SLICE)):
             read = asked.popleft()
-            if read.out and self._made < EARLY_READS:
+            if read.unconfirmed and self._made < EARLY_READS:
                 value = read.read(view)
                 if _is_large(value):
                     asked.clear()  # the next ones are probably large, too
@@ -211,19 +211,19 @@ class NodeReads:
             if read.caller is not None and read.caller.postpone(partial(self._again, read)):
                 self._forget(read)
                 continue
-            self._told(read)
+            self._stop_counting(read)
             if read.caller is None or not read.caller.gone:
                 read.done(read.read(view) if read.value is _UNREAD else read.value)
                 if clock() >= until:
                     return
 
-    def _told(self, read: _Read) -> None:
+    def _stop_counting(self, read: _Read) -> None:
         self.waiting -= read.early
         self._made -= read.value is not _UNREAD
 
     def _forget(self, read: _Read) -> None:
         """Drop the result until the caller can receive it, to save memory. It is read again then."""
-        self._told(read)
+        self._stop_counting(read)
         read.value = _UNREAD
 
     def _again(self, read: _Read) -> None:

@@ -220,10 +220,12 @@ class Rsm:
         for entry in entries:
             assert entry.id.index == self.applied.index + 1, f"applying {entry.id} after {self.applied}"
             check_level(entry)
+            # An entry of another term at this index is another leader's, and the waiting operations were not applied.
             waiter = self.waiters.pop(entry.id.index, None)
             ours = waiter if waiter is not None and waiter.term == entry.id.term else None
             if entry.kind is EntryKind.COMMAND:
                 self.time_ms = max(self.time_ms, entry.time_ms)
+                # The record of a flush needs the values that commands have replaced.
                 self.overlay.remembers_old = self.record_flush is not None
                 replies = self._apply_command(entry, ours)
                 self.overlay.remembers_old = False
@@ -476,6 +478,7 @@ class Maintenance:
         enough time, has accumulated, and delete old log entries that no peer needs. The node calls this at the end of each
         turn of its loop."""
         node, rsm, limits = self._node, self._node.rsm, self._node.limits
+        # Entries at or below the base are on the disk only for peers that were behind.
         if self._first <= node.core.state.log.base.index and not self.compacting:
             self._drop_needless()
         if not (rsm.pending or rsm.background_due or rsm.overlay.size_bytes):
@@ -484,8 +487,10 @@ class Maintenance:
         now = node.clock()
         if self.due is None:
             self.due = now + limits.flush_idle_s
+        # Only flushed entries can be compacted, so a log over its limit calls for a flush too.
         over = node.core.state.log.bytes > limits.log_bytes and rsm.flushing is None
         if rsm.overlay.size_bytes > limits.flush_bytes or now >= self.due or (over and rsm.pending):
+            # Background work is written with this flush. So it waits while none can begin, or the disk is full.
             if rsm.flushing is None and not rsm.writer.missing_bytes():
                 rsm.background_step()
             self._flush()

@@ -262,6 +262,7 @@ class Sessions:
         machine, txn = self._machine, self._txn
         client, command = op.client, op.command
         scope = machine.scope(txn, command) if client else None
+        # A command that the entry's level does not know gets no session, as in the programs of that level.
         if scope is None or (at.level < LEVEL and self._hooks and not self._hooks._knows(txn, command, at.level)):
             self.settle()  # the command may read or change what is in memory
             return machine.apply(txn, command, at, None)
@@ -269,16 +270,17 @@ class Sessions:
         key = scope + client.to_bytes(_CLIENT_BYTES, "big")
         row = self._changed.get(key) or self._read(key)
         verdict = judge(counted, None if row is None else row.session, op)
-        if verdict is None:
+        if verdict is None:  # a new operation
             reply = machine.apply(txn, command, at, counted.tick + 1)
             if row is None:
                 row = self._begin(scope, key, counted)
             counted.tick += 1
             kept: bytes | int = reply
             if len(reply) > INLINE_BYTES:
-                kept = len(reply)
+                kept = len(reply)  # the session is rewritten with each operation, so it keeps only the length
                 _put_reply(txn, key, op.seq, reply, counted)
                 self._count_long(scope, kept)
+            # Long replies that the client has now acknowledged lose their rows.
             for seq in row.session.remember(op, kept, counted.tick):
                 self._count_long(scope, -_drop_reply(txn, key, seq, counted))
             self._counters[scope] = counted
@@ -286,12 +288,13 @@ class Sessions:
             if len(reply) > INLINE_BYTES and at.level >= features.LIMITED_REPLIES:
                 self._limit_long_replies(scope, counted)
             if not machine.settles_late:
-                self.settle()
+                self.settle()  # the machine's next command may read what is still in memory
             elif len(self._changed) > CHANGED_MAX or self._read_bytes > KEPT_BYTES:
                 self._write_sessions()
             return reply
         if isinstance(verdict, SessionRefusal):
             return machine.refuse(verdict, counted.tick)
+        # A repeat (rule 2). A number stands for a long reply.
         return _read_reply(txn, key, op.seq) if isinstance(verdict.reply, int) else verdict.reply
 
     def verdict(self, op: Operation) -> Replay | SessionRefusal | None:
@@ -313,10 +316,10 @@ class Sessions:
         if self._long_bytes.get(scope, LONG_BYTES_MAX + 1) <= LONG_BYTES_MAX:
             return
         self._write_sessions()
-        found = sorted(_long_replies(self._txn, scope))
-        total = sum(size for *_, size in found)
+        oldest_first = sorted(_long_replies(self._txn, scope))
+        total = sum(size for *_, size in oldest_first)
         most = total if total <= LONG_BYTES_MAX else total - LONG_BYTES_MAX // 4
-        for _, key, seq, _ in found:
+        for _, key, seq, _ in oldest_first:
             if total <= most:
                 break
             row = self._changed.get(key) or self._read(key)

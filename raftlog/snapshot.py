@@ -566,43 +566,51 @@ class SnapshotSender:
             node.snapshot_ended(peer, installed=self._reply is not None and self._reply.installed)
 
     async def _send_chunks(self, peer: PeerId, reader: SnapshotReader) -> None:
+        """Send the chunks that the peer asks for, one at a time, until it has installed them or the transfer fails."""
         node, limits, state = self._node, self._node.limits, self._node.core.state
         size = node.rsm.live.size_bytes(node.rsm.machine.tables)
-        begun = told = trio.current_time()
-        used = node.rsm.writer.engine.info().used_bytes
-        sent, may_drop, silent_s = 0, False, 0.0
+        begun = reported_at = trio.current_time()
+        used_at_start = node.rsm.writer.engine.info().used_bytes
+        sent = 0
+        silent_s = 0.0
+        may_drop = False
         chunks = _ReadAhead(reader)
         while isinstance(state.role, Leader):
             reply = self._reply
             number, after = (0, b"") if reply is None else (reply.wanted, reply.after)
             data, end = chunks.take(after)
-            last, crc = end is None, zlib.crc32(data)
+            last = end is None
+            crc = zlib.crc32(data)
             chunk = SnapshotChunk(state.term, self._name, reader.membership, number, last, data, crc, size, may_drop)
             SEND.reach()
             node.transport.send([Envelope(state.me, peer, chunk)])
             if chunks.has_room(1):
                 chunks.read_next()  # while the receiver works on this chunk
             if await self._wait_for_reply(peer, chunks):
-                sent, silent_s = sent + len(data), 0.0
+                sent += len(data)
+                silent_s = 0.0
             else:
                 silent_s += limits.snapshot_retry_s
             now = trio.current_time()
-            if silent_s > limits.snapshot_patience_s or (self._reply is not None and self._reply.installed):
+            is_installed = self._reply is not None and self._reply.installed
+            if is_installed or silent_s > limits.snapshot_patience_s:
                 return
             space = SnapshotSpace.ENOUGH if self._reply is None else self._reply.space
-            asks = space is SnapshotSpace.IF_STATE_DROPPED
-            may_drop = asks and node.core.may_drop_state(peer, reader.at.index, node.clock())
+            asks_to_drop = space is SnapshotSpace.IF_STATE_DROPPED
+            may_drop = asks_to_drop and node.core.may_drop_state(peer, reader.at.index, node.clock())
             if space is not SnapshotSpace.ENOUGH and not may_drop:
+                # Without a pause, the core would ask for the next transfer as soon as it hears the peer.
                 self._waits[peer] = now + limits.snapshot_patience_s
                 return
-            if number and self._reply is not None and not self._reply.wanted:
+            has_lost_its_chunks = number > 0 and self._reply is not None and self._reply.wanted == 0
+            if has_lost_its_chunks:
                 return  # the transfer begins again, with a newer read transaction
-            if now - told > limits.snapshot_age_s:
-                told = now
+            if now - reported_at > limits.snapshot_age_s:
+                reported_at = now
                 node.trouble(
                     f"sending a snapshot to peer {peer} takes long: {sent} of {size} bytes in {now - begun:.0f} s"
                 )
-            if self._takes_room(used):
+            if self._takes_room(used_at_start):
                 node.trouble(
                     f"the snapshot for peer {peer} was cancelled: state/ has too little free space while it is being read"
                 )

@@ -245,7 +245,9 @@ class Progress:
 
     def oldest(self) -> SentAppend | None:
         """The oldest append without a reply."""
-        return self.probe_sent if self.send_mode is SendMode.PROBE else self.inflight[0] if self.inflight else None
+        if self.send_mode is SendMode.PROBE:
+            return self.probe_sent
+        return self.inflight[0] if self.inflight else None
 
     def matched(self, index: int) -> None:
         """The peer has the log durably up to `index`. A probe ends only with its own reply: replies to older appends
@@ -399,13 +401,16 @@ class Durability:
         if not self.promises:
             return []
         ready: list[Promise] = []
-        still: list[Promise] = []
+        waiting: list[Promise] = []
         for promise in self.promises:
             if promise.term != term:
                 continue
             safe = promise.generation <= self.durable_generation and promise.index <= self.stable
-            (ready if safe else still).append(promise)
-        self.promises = still
+            if safe:
+                ready.append(promise)
+            else:
+                waiting.append(promise)
+        self.promises = waiting
         return ready
 
 

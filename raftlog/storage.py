@@ -262,9 +262,13 @@ def read_hard(txn: ReadTxn) -> HardState:
     if not copies:
         why = errors[0].why if errors else "missing"
         raise HardStateLost(f"record meta/hard, the hard state, and its copy are unreadable ({why})")
+    # Terms only grow, and within a term a vote is never taken back.
     newest = max(copies, key=lambda hard: (hard.term, hard.vote is not None, hard.highest, hard.commit))
     if len(copies) == 1:
         return newest
+    # Within one term and vote it may be unclear which copy is newer, so take the cautious value of each field: the peer
+    # recovers if either copy says so, and to the further position. `ZERO` stays, because only a leader may replace it
+    # (`went_back`).
     recovering = any(hard.mode is Mode.RECOVERING for hard in copies)
     return replace(
         newest,
