@@ -24,7 +24,7 @@ OPERATOR: Final = b"admin"
 
 
 def own(command: bytes) -> Operation:
-    """An operation of the leader itself. It has no session."""
+    """Return an operation of the leader itself. It has no session."""
     operation = plain(command)
     operation.token = LEADER
     return operation

@@ -76,7 +76,7 @@ class CodecError(ValueError):
 
 
 def shown(value: Any) -> str:
-    """A short text for an error message, however large the value is."""
+    """Return a short text for an error message, however large the value is."""
     match value:
         case bytes() | str():
             return repr(value[:40]) + ("..." if len(value) > 40 else "")
@@ -99,8 +99,11 @@ def dumps(value: Any) -> bytes:
 
 
 def dumps_plain(value: Any) -> bytes:
-    """The same as `dumps`, for a program's own thread. For each list, cbor2 calls Python code and ignores its exceptions,
-    so a Ctrl-C that comes then would be lost. For many short lists, such as the rows of a page, this is also faster."""
+    """Encode like `dumps`, on a program's own thread.
+
+    For each list, cbor2 calls Python code and ignores its exceptions, so a Ctrl-C that comes then would be lost. For many
+    short lists, such as the rows of a page, this is also faster.
+    """
     if type(value) is not list:
         return dumps(value)
     parts: list[bytes] = []
@@ -126,7 +129,7 @@ def _add_list(items: list[Any], parts: list[bytes]) -> None:
 
 
 def dumps_numbers(numbers: Sequence[int]) -> bytes:
-    """The same as `dumps` for a short array of numbers from 0 to 2^64 - 1, in a third of the time."""
+    """Encode a short array of numbers from 0 to 2^64 - 1 like `dumps`, in a third of the time."""
     data = head(4, len(numbers))
     for number in numbers:
         data += _BYTES[number] if number < 24 else head(0, number)
@@ -137,7 +140,7 @@ _BYTES = [bytes((byte,)) for byte in range(256)]
 
 
 def head(major: int, argument: int) -> bytes:
-    """The inverse of `read_head`, in the shortest form. `major` is 0 for a number, 2 for bytes, and 4 for an array;
+    """Encode the head of a CBOR value in its shortest form. `major` is 0 for a number, 2 for bytes, and 4 for an array;
     `argument` is the number or the length."""
     if argument < 24:
         return _BYTES[major << 5 | argument]
@@ -156,7 +159,7 @@ _ARRAY_HEADS = [head(4, size) for size in range(256)]
 
 
 def read_head(data: bytes, at: int) -> tuple[int, int, int]:
-    """The head of the CBOR value at `at`: its major type, its argument, and where the head ends."""
+    """Decode the head of the CBOR value at `at`: its major type, its argument, and where the head ends."""
     major, argument = data[at] >> 5, data[at] & 31
     at += 1
     if argument >= 24:
@@ -172,8 +175,10 @@ the beginning of a map count too: if a key comes twice, cbor2 makes an error tex
 
 
 def find_end(data: bytes, at: int, items_max: int) -> int:
-    """Where the CBOR value at `at` ends. This makes nothing of it, and so is safe for bytes from anybody. Raises
-    `CodecError` if the value has more than `items_max` items, more than `TEXT_BYTES` of text, or no end."""
+    """Return where the CBOR value at `at` ends, without building it, which is safe for bytes from anybody.
+
+    Raises `CodecError` if the value has more than `items_max` items, more than `TEXT_BYTES` of text, or no end.
+    """
     seen, missing, text_bytes, has_map = 0, 1, 0, False
     while missing:
         if at >= len(data):
@@ -197,7 +202,8 @@ def find_end(data: bytes, at: int, items_max: int) -> int:
 
 
 def too_many_items(items_max: int) -> str:
-    """The reason for refusing such a value. The Redis port looks for it in other peers' replies, so the words stay."""
+    """Return the reason for refusing such a value. The Redis port looks for it in other peers' replies, so the words
+    stay."""
     return f"a value of more than {items_max} items"
 
 
@@ -234,7 +240,7 @@ Decoded, an item of one byte can take 70."""
 
 
 def loads_stored(data: bytes) -> Any:
-    """`loads` for what comes from a disk. A right checksum does not say who has written it."""
+    """Decode bytes from a disk, with at most `STORED_ITEMS` items: a right checksum does not say who has written them."""
     return loads(data, STORED_ITEMS)
 
 
@@ -383,7 +389,7 @@ def _unpack_snapshot(value: Any) -> tuple[int, LogId]:
 
 
 def encode_message(message: Message) -> list[Any]:
-    """The array for a message. `dumps` encodes it as a part of a frame."""
+    """Return the array for a message. `dumps` encodes it as a part of a frame."""
     match message:
         case RequestVote(term, last, pre, transfer):
             return [_REQUEST_VOTE, term, pack_log_id(last), pre, transfer]
@@ -500,7 +506,7 @@ _DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
 
 
 def decode_message(value: Any) -> Message:
-    """The message for an array. Raises `CodecError`."""
+    """Return the message for an array. Raises `CodecError`."""
     items = array(value)
     if not items or type(items[0]) is not int or items[0] not in _DECODERS:
         raise CodecError(f"unknown message: {shown(items[0]) if items else 'an empty array'}")

@@ -16,8 +16,8 @@ HEARTBEAT_MS, HEARTBEAT_MOST_MS = 100, 250
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Times in seconds, sizes in bytes. All published figures use the defaults. A wrong value raises `ValueError`,
-    which says what is allowed."""
+    """The timeouts and limits of a group, in seconds and bytes. All published figures use the defaults. A wrong value
+    raises `ValueError`, which says what is allowed."""
 
     heartbeat_s: float = HEARTBEAT_MS / 1000
     """The time between two heartbeats of a leader. In an idle group, a follower may also learn of a commit this late."""
@@ -90,8 +90,10 @@ class RaftConfig:
 
 
 def slowed(config: RaftConfig, elections: float, heartbeats: float) -> RaftConfig:
-    """With election timeouts and a time between heartbeats that are so many times as long. The times of an idle group stay,
-    because all its peers must agree on them."""
+    """Return `config` with its election timeouts and its heartbeat interval multiplied by these factors.
+
+    The times of an idle group stay, because all its peers must agree on them.
+    """
     return replace(
         config,
         heartbeat_s=config.heartbeat_s * heartbeats,

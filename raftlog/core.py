@@ -1,5 +1,5 @@
-"""This module has the Raft core, which takes messages, proposals and the time as input, and returns what must be done
-(paper, sections 5 to 8; thesis, chapters 3, 6 and 9).
+"""The Raft core: messages, proposals and the time go in, effects come out (paper, sections 5 to 8; thesis, chapters 3, 6
+and 9).
 
 A `RaftCore` is one peer's part in its group. It does no I/O, has no clock and never waits. Messages, proposals and
 the time come in as method calls. `take_effects()` returns what is to be done: what to save, to send and to apply. The
@@ -74,9 +74,7 @@ INFINITY = float("inf")
 
 
 class RaftCore:
-    """A `RaftCore` holds the Raft state of one peer and applies Raft's rules to it, without any I/O. Its caller, the node,
-    passes input to its methods, and carries out what `take_effects` returns. All methods are synchronous, and one task
-    calls them all.
+    """The Raft state of one peer and the rules over it, without I/O. All methods are synchronous, and one task calls them.
 
     `now` is the time in seconds of any monotonic clock. `rng` draws the election timeouts.
     """
@@ -177,12 +175,9 @@ class RaftCore:
             state.follow(None, now)
 
     def end_idle(self, now: float) -> bool:
-        """Make an idle group check now whether it still has a leader, without waiting for the next of its rare heartbeats.
-        Return whether the group was idle.
+        """Make an idle group check now whether it still has a leader. Return whether the group was idle.
 
         Call this when a client asks who leads, or when a connection to another peer breaks.
-
-        A group is idle if it has had no work for a while; its leader then sends heartbeats only rarely.
         """
         state = self.state
         role = state.role
@@ -356,8 +351,7 @@ class RaftCore:
             state.reads_done.append(ReadDone(token, False))
 
     def may_read_early(self) -> bool:
-        """Return whether a value may be read from the state now, to be sent to the client later, when a majority has
-        confirmed by heartbeats that this peer still leads.
+        """Return whether a value may be read now, to be sent when a majority has confirmed that this peer still leads.
 
         It may if this peer has applied all entries that it knows to be committed, the first one of its term among
         them. If a majority then confirms that it still leads, nobody else can have committed anything before now.
@@ -367,8 +361,7 @@ class RaftCore:
         return isinstance(role, Leader) and role.term_start <= state.commit == state.applied
 
     def lease_until(self) -> float:
-        """Return the time until which no other peer can become leader (the end of this leader's lease), on the clock that
-        the caller passes as `now` elsewhere. Return minus infinity if this peer has no lease.
+        """Return the end of this leader's lease, on the clock of `now`, or minus infinity if it has none.
 
         A read need not be confirmed by a majority if the clock is still below this time *after* the value was read. A peer
         may read in this way only if lease reads are turned on for it (`CoreState.uses_lease`).
@@ -377,9 +370,8 @@ class RaftCore:
         return leadership.lease_until(self.state, role) if isinstance(role, Leader) else -INFINITY
 
     def set_no_space(self, alarm: bool) -> None:
-        """Tell the core whether this peer is short of space: `alarm` is true if its disk is nearly full, or its database is
-        near its size limit. The peer still accepts entries. If it leads, it tries to hand the leadership to a peer that has
-        space."""
+        """Record whether this peer is short of space. If so, it still accepts entries, but as a leader it tries to hand
+        over to a peer that has space."""
         if alarm != self.state.no_space:
             self.state.no_space = alarm
             self.state.note("no space" if alarm else "space again")
@@ -406,11 +398,10 @@ class RaftCore:
         return True
 
     def replace_member(self, peer: PeerId, incarnation: int, time_ms: int, now: float) -> LogId | ReplacementRefused:
-        """Propose that the voter `peer`, whose disk was lost, continues with a new disk that has the number `incarnation`.
+        """Propose that the voter `peer`, whose disk was lost, continues with a new `incarnation`.
 
         Return the position of the membership entry, or why it was refused. The change is safe only when that entry is
-        committed (see `shardkv.raftlog.membership`). `time_ms` is the timestamp for the entry, in ms since 1970, and `now`
-        is the time of the monotonic clock.
+        committed (see `shardkv.raftlog.membership`). `time_ms` is the group's time.
         """
         state = self.state
         state.at(now)
@@ -425,12 +416,9 @@ class RaftCore:
         return outcome if isinstance(outcome, LogId) else ReplacementRefused(f"not taken: {outcome.name.lower()}")
 
     def propose_level(self, level: int, time_ms: int, now: float) -> None:
-        """Propose to raise the group's feature level to `level`, by appending a membership entry (see
-        `shardkv.raftlog.levels`). This does nothing if the log has that level already, or if this peer cannot change the
-        membership now.
+        """Propose a membership entry that raises the group's level, at the group's time `time_ms`.
 
-        A feature level is a version of the rules by which peers apply the log. `time_ms` is the timestamp for the entry, in
-        ms since 1970.
+        Do nothing if the log has that level already, or if this peer cannot change the membership now.
         """
         state = self.state
         state.at(now)
@@ -447,9 +435,7 @@ class RaftCore:
     # --- the disk ------------------------------------------------------------------------------------------------
 
     def saved(self, ticket: int, now: float) -> None:
-        """Tell the core that a write of its term, vote and entries, which it has asked for, is now durable on disk.
-        `ticket` is the number that the core gave that request (`Save.ticket`). Messages that have waited for the write may
-        now leave, and a leader may commit the written entries."""
+        """Record that the save with this `ticket` is durable. Its promises leave, and a leader may commit its entries."""
         state = self.state
         state.at(now)
         # A slow disk does not mean that the leader is silent.
@@ -460,8 +446,7 @@ class RaftCore:
             leadership.maybe_commit(state, state.role)
 
     def save_waits(self, now: float) -> None:
-        """Tell the core that the write to the log that it has asked for has not begun, because the disk has no space for
-        it. The time up to `now` then does not count towards a slow or stalled disk."""
+        """Record that the save still waits for space, so the time up to `now` does not count as a slow or stalled disk."""
         self.state.at(now)
         if self.state.durability.in_flight_since is not None:
             self.state.durability.in_flight_since = now
@@ -515,13 +500,11 @@ class RaftCore:
             self.state.follow(None, self.state.now)
 
     def save_again(self) -> None:
-        """Request another save of the term and the vote although they have not changed, to overwrite a damaged copy on
-        disk."""
+        """Request a save of the unchanged hard state, to overwrite a damaged copy on disk."""
         self.state.durability.hard_changed()
 
     def applied(self, index: int) -> None:
-        """Tell the core that the state machine has applied all entries up to `index`. Reads that have waited for them are
-        then answered."""
+        """Record that all entries up to `index` are applied, and answer the reads that have waited for them."""
         state = self.state
         assert state.applied <= index <= state.delivered, (
             f"applied {index}: had {state.applied}, delivered {state.delivered}"
@@ -531,8 +514,7 @@ class RaftCore:
             leadership.answer_reads(state, state.role)
 
     def compacted(self, to: LogId, first_stored: int | None = None) -> None:
-        """Tell the core that the log was compacted, and now begins after the position `to`, which must not be after the
-        last entry that the state machine's stored state includes.
+        """Make `to` the log's base. It must not be after the last flushed entry.
 
         Older entries from the index `first_stored` on stay on disk for peers that are behind; by default none stay.
         """
@@ -546,13 +528,11 @@ class RaftCore:
         return leadership.keep_from(self.state, now)
 
     def deleting_below(self, first: int) -> None:
-        """Tell the core that the entries below the index `first` are about to be deleted from the disk, so that it no
-        longer asks to read them for other peers."""
+        """Stop asking for the entries below `first`, which are about to be deleted from the disk."""
         self.state.first_stored = max(self.state.first_stored, first)
 
     def entries_read(self, wanted: EntriesWanted, prev: LogId, entries: tuple[Entry, ...], now: float) -> None:
-        """Give the core the old entries that it has asked for in `Effects.entries_wanted`, so that it can send them to a
-        peer that is behind.
+        """Send a peer that is behind the old entries that `Effects.entries_wanted` has asked for.
 
         `entries` begin at `wanted.first`, and `prev` is the position before them. `entries` is empty if they are no longer
         on the disk, or are damaged.
@@ -579,20 +559,19 @@ class RaftCore:
             role.progress[peer].probe_sent = LOST_PROBE
 
     def may_drop_state(self, peer: PeerId, at: int, now: float) -> bool:
-        """Return whether `peer` may delete its state machine's data, to make room on its disk for a snapshot at index `at`.
-        Only a leader can allow this, and only if a majority has that data without that peer."""
+        """Return whether `peer` may delete its state to make room for a snapshot at index `at`. Only a leader can allow
+        this, and only if a majority has the data without that peer."""
         role = self.state.role
         return isinstance(role, Leader) and leadership.may_drop_state(self.state, role, peer, at, now)
 
     def drop_state(self) -> bool:
-        """Ask whether this follower can delete its state machine's data now, to make room on the disk for a snapshot. If
-        the result is true, the core considers the data gone, and the caller must empty the state machine's database
-        (state/)."""
+        """Give up this follower's state to make room for a snapshot, if that is possible now. After True, the caller must
+        empty state/."""
         return follower.drop_state(self.state)
 
     def begin_install(self, at: LogId) -> bool:
-        """Ask whether to install a completely received snapshot, whose last included entry is at the log position `at`. The
-        result is false if the snapshot is not needed, or cannot be installed now (see `follower.begin_install`).
+        """Begin to install the completely received snapshot of position `at`. Return False if it is not needed, or cannot
+        be installed now (see `follower.begin_install`).
 
         If the result is true, the caller must make the snapshot the peer's stored state and let the stored log begin after
         `at` (`write_intent`, `write_flip` and `write_reset` of `shardkv.raftlog.storage`). Then it must call `installed`.
@@ -600,8 +579,8 @@ class RaftCore:
         return follower.begin_install(self.state, at)
 
     def installed(self, at: LogId, membership: Membership) -> None:
-        """Tell the core that the snapshot of position `at` is installed and durable, and that the log on disk now begins
-        after it. `membership` is the group's membership at that position."""
+        """Record that the snapshot of position `at`, with its `membership`, is durable and is the base of the log on
+        disk."""
         follower.finish_install(self.state, at, membership)
 
     def acknowledge_snapshot(self, to: PeerId, reply: SnapshotReply) -> None:

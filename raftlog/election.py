@@ -1,5 +1,4 @@
-"""This module has the rules of elections: who may ask for votes, and who gets them (sections 5.2 and 5.4.1; thesis, 6.2 and
-9.6).
+"""The rules of elections: who may ask for votes, and who gets them (sections 5.2 and 5.4.1; thesis, 6.2 and 9.6).
 
 A peer that has heard no leader for a while first asks whether it could win (a *pre-vote*). Only if a majority says
 yes, it begins a new term and asks for votes.
@@ -48,8 +47,7 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
 
 
 def _cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
-    """Return why this peer is starting an election, for its journal of events, and the id of the leader of the term that it
-    leaves (None if it knows none). `transfer` says that the leader has asked this peer to take over."""
+    """Return, for the journal, why this peer starts an election, and who led the term that it leaves (None if unknown)."""
     if state.last_leader is None:
         return Cause.START, None
     term, leader = state.last_leader
@@ -104,17 +102,18 @@ def lost(state: CoreState) -> bool:
 def sticky(state: CoreState, now: float) -> bool:
     """Return whether this peer must refuse its vote because it leads, or has heard a leader a short time ago.
 
-    Such a peer helps nobody to replace that leader, even in a greater term, because the leader may answer reads alone for a
-    short time (its lease), trusting that no other leader is elected. The exception is a leader whose process is known to
-    have died, which has no lease (`shardkv.raftlog.failover`).
+    That holds even in a greater term, because the leader's lease depends on it. The exception is a leader without a lease
+    whose process is known to have died (`shardkv.raftlog.failover`).
     """
     heard = now - state.leader_heard < state.config.election_min_s and not state.loss.lost
     return isinstance(state.role, Leader) or heard
 
 
 def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
-    """Answer a candidate's request for a vote or a pre-vote: grant it or refuse it. A request for a real vote never has a
-    newer term than this peer here, because `RaftCore.step` has already moved the peer into that term."""
+    """Grant or refuse a vote or a pre-vote.
+
+    A request for a real vote never has a newer term here, because `RaftCore.step` has moved this peer into that term.
+    """
     up_to_date = message.last >= state.log.last
     role = state.role
     if message.pre and isinstance(role, Follower) and now < role.idle_until:

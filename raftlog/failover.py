@@ -27,8 +27,11 @@ TURNS_PER_HEARTBEAT = 4
 
 
 def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
-    """The connection to `peer` broke, and a new dial has failed. This comes again for the next few dials: a last
-    message of the leader may have ended the loss, or `LeaderLost` may not have arrived."""
+    """Count `peer` as lost, if it leads without a lease: its connection broke, and a new dial has failed.
+
+    The call is repeated for the next few dials, because a last message of the leader may have ended the loss, or
+    `LeaderLost` may not have arrived.
+    """
     loss, role = state.loss, state.role
     if loss.without_lease != (state.term, peer):
         return
@@ -45,7 +48,7 @@ def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
 
 
 def on_leader_lost(state: CoreState, sender: PeerId, message: LeaderLost, now: float) -> None:
-    """Another peer has lost the leader of this term. This one may find out only a moment later."""
+    """Record that another peer has lost the leader of this term. This one may find out only a moment later."""
     state.loss.reports[sender] = LossReport(message.term, message.last, now)
     _plan_turn(state, now)
 
@@ -80,7 +83,7 @@ def _plan_turn(state: CoreState, now: float) -> None:
 
 
 def turn_due(state: CoreState) -> float:
-    """When `take_turn` must be called; infinity for never."""
+    """Return when `take_turn` must be called; infinity for never."""
     return max(state.loss.turn_at, state.loss.gives_way_until)
 
 

@@ -1,4 +1,4 @@
-"""This module has the rules for what a follower does with its leader's messages (sections 5.3 and 7).
+"""What a follower does with its leader's messages (sections 5.3 and 7).
 
 It appends the leader's entries, follows its commit index and installs its snapshots.
 
@@ -15,11 +15,9 @@ from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId
 
 
 def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
-    """Record that a message from the leader of this term has arrived: follow that leader, and restart the election timer.
-    Return the `Follower` object that holds what this peer knows as a follower.
+    """Follow the leader of this term, which was just heard, restart the election timer, and return the role.
 
-    If the group has had no work for a while, its leader sends heartbeats only rarely, and announces that it will be silent
-    for `silence_s` seconds. The timer then starts after that silence.
+    The leader of an idle group announces `silence_s` seconds of silence. The timer starts after them.
     """
     state.follow(leader, now)
     role = state.role
@@ -33,8 +31,7 @@ def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -
 
 
 def end_idle(state: CoreState, role: Follower, now: float) -> None:
-    """Make the follower of an idle group check on its leader now, because the leader may have gone or somebody needs it. A
-    group is idle if it has had no work for a while; its leader then sends heartbeats only rarely.
+    """Make the follower of an idle group check on its leader now, because the leader may have gone or somebody needs it.
 
     The follower asks for a heartbeat, and starts an election if none comes. The election timeout counts from one heartbeat
     interval ago, as it would in a busy group. But the election never starts earlier than `election_min_s` after the leader
@@ -175,13 +172,12 @@ def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, 
 
 
 def begin_install(state: CoreState, at: LogId) -> bool:
-    """Decide whether to install a completely received snapshot, whose last included entry is at the log position `at`. If
-    so, return True; until `finish_install`, new entries are then dropped and only the term and vote (the hard state) are
-    saved.
+    """Begin to install the completely received snapshot of position `at`, and return True. Until `finish_install`, new
+    entries are dropped and only the hard state is saved.
 
-    Return False if the snapshot brings nothing new, or if this peer leads, or while its present term is not yet stored on
-    disk; if the snapshot is still needed, the leader sends the snapshot again. A peer that has lost its state machine's
-    data also accepts an older snapshot, as long as the snapshot reaches its last applied index.
+    Return False if the snapshot brings nothing new, if this peer leads, or while its hard state is not durable. The leader
+    sends it again if it is still needed. A peer that has lost its state also accepts an older snapshot, as long as that
+    reaches its last applied index.
     """
     needed = at.index > state.commit or (state.needs_snapshot and at.index >= state.applied)
     if not needed or not state.durability.hard_durable or isinstance(state.role, Leader):
@@ -195,9 +191,10 @@ def begin_install(state: CoreState, at: LogId) -> bool:
 
 
 def drop_state(state: CoreState) -> bool:
-    """Mark this follower's state machine data as deleted, to make room on the disk for a snapshot. From now on the peer has
-    its log but nothing to apply it to, until a snapshot is installed. Return False, and change nothing, if the peer is not
-    a follower or is installing a snapshot."""
+    """Mark the state as deleted, to make room for a snapshot. The peer keeps its log, but applies nothing until then.
+
+    Return False, and change nothing, if the peer is not a follower or is installing a snapshot.
+    """
     if state.installing is not None or not isinstance(state.role, Follower):
         return False
     state.needs_snapshot = True

@@ -48,7 +48,7 @@ class StoredTime(NamedTuple):
     wall_ms: int
 
     def at(self, wall_ms: int) -> int:
-        """The group's time when the same wall clock shows this."""
+        """Return the group's time when the same wall clock shows this."""
         return self.time_ms + max(wall_ms - self.wall_ms, 0)
 
 
@@ -100,7 +100,7 @@ class GroupClock:
         """How far the time is ahead of the wall clock, roughly, and since when."""
 
     def follow(self, time_ms: int, term: int = 0) -> None:
-        """A follower hears the time from its leader. A late message changes nothing."""
+        """Adopt the time that a follower hears from its leader. A late message changes nothing."""
         now = self._clock()
         if term == self._heard[0] and self._from_a_leader:
             least_ms = self._heard[1] + max(SLOWEST * (now - self._known[1]) * 1000 - LATE_MS, 0)
@@ -109,16 +109,16 @@ class GroupClock:
         self._heard, self._known, self._from_a_leader = (term, time_ms), (float(time_ms), now), True
 
     def followed_ms(self) -> int:
-        """The time as this peer counts it; 0 if it does not know it. Any thread may ask."""
+        """Return the time as this peer counts it; 0 if it does not know it. Any thread may ask."""
         time_ms, at = self._known
         return int(time_ms + (self._clock() - at) * 1000) if time_ms else 0
 
     def lately_ms(self) -> int:
-        """As `followed_ms`, but 0 unless this peer has led or heard a leader lately."""
+        """Return `followed_ms` if this peer has led or heard a leader lately, and otherwise 0."""
         return self.followed_ms() if self._from_a_leader and self._clock() - self._known[1] <= LATELY_S else 0
 
     def guess_ms(self) -> int:
-        """As `followed_ms`, but the wall time if this peer knows nothing better."""
+        """Return `followed_ms`, or the wall time if this peer knows nothing better."""
         return self.followed_ms() or self._wall_ms()
 
     def begin(self, last_ms: int, voters: Sequence[VoterTime]) -> None:
@@ -131,7 +131,7 @@ class GroupClock:
         self._from_a_leader = True
 
     def time_ms(self) -> int:
-        """The present time. Only for the leader. Any thread may ask: each one goes on from a time that was true."""
+        """Return the present time. Only for the leader. Any thread may ask: each one goes on from a time that was true."""
         time_ms, at = self._known
         now = self._clock()
         time_ms += (now - at) * 1000
@@ -141,26 +141,26 @@ class GroupClock:
         return int(time_ms)
 
     def clock_at(self, time_ms: int) -> float:
-        """The monotonic clock will show at least this when the time comes."""
+        """Return the least that the monotonic clock will show when this time comes."""
         known_ms, at = self._known
         return at + (time_ms - known_ms) / 1000 / (1 + DRIFT)
 
     def has_jumped(self) -> bool:
-        """Whether the time or the wall clock was set since the last `to_store`."""
+        """Return whether the time or the wall clock was set since the last `to_store`."""
         return abs(self.guess_ms() - self._wall_ms() - self._gap[0]) > JUMP_MS
 
     def to_store(self, slack: Slack) -> StoredTime | None:
-        """What the caller must store now. None if what is stored is good enough, or if the time is not known."""
+        """Return what the caller must store now. None if what is stored is good enough, or if the time is not known."""
         if (found := self.due(slack)) is not None:
             self.has_stored(found)
         return found
 
     def has_stored(self, stored: StoredTime) -> None:
-        """What `due` has returned is stored."""
+        """Record that what `due` has returned is stored."""
         self._stored = stored
 
     def due(self, slack: Slack) -> StoredTime | None:
-        """As `to_store`, for a caller whose commit may not happen."""
+        """Return what `to_store` would, without counting it as stored. For a caller whose commit may not happen."""
         time_ms, wall_ms, stored = self.followed_ms(), self._wall_ms(), self._stored
         if not time_ms:
             return None

@@ -1,4 +1,4 @@
-"""This module defines three optional additions to `StateMachine`, which only shardkv's own state machines have.
+"""Three optional additions to `StateMachine`, which only shardkv's own state machines have.
 
 A user's machine needs none of them. It may have a private member with one of these names for its own purposes, so the
 hooks are used only if a machine has all three.
@@ -12,10 +12,10 @@ from shardkv.store.engine import ReadTxn
 
 
 class Hooks(Protocol):
-    """This protocol lists what shardkv's own state machines offer to the Raft layer, beyond `StateMachine`."""
+    """What shardkv's own state machines offer to the Raft layer, beyond `StateMachine`."""
 
     _alarm_checks_time: bool
-    """This is true if the command that `alarm` returns does nothing before its time, so a leader may propose it earlier."""
+    """Whether the command that `alarm` returns does nothing before its time, so that a leader may propose it earlier."""
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
         """Return whether `command` exists at this feature level. If not, it is applied without a client's session, as the

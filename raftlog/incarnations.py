@@ -1,4 +1,4 @@
-"""This module decides which disk of a member may speak for it, after the member's disk has been replaced.
+"""Which disk of a member may speak for it, after the member's disk has been replaced.
 
 A member keeps its number when its disk is replaced. The leader appends an entry E that gives the member a higher
 *incarnation*, and the new disk is made when E is committed (`shardkv.raftlog.membership`). The old disk may still come
@@ -31,20 +31,17 @@ from shardkv.raftlog.types import Membership, PeerId
 
 
 class Sender(NamedTuple):
-    """This is what a peer says about itself when it connects to another: its id, and the incarnation (number) of its disk."""
+    """What a peer says about itself when it connects to another."""
 
     id: PeerId
     incarnation: int
     yields: bool = False
-    """This is true if the sender's program never campaigns with a disk that its own log shows to be replaced. Programs
-    before 0.9.0 do not promise that."""
+    """Whether the sender's program follows rule 3. Programs before 0.9.0 do not promise that."""
 
 
 def refusal(committed: Membership, latest: Membership, sender: Sender, *, request: bool, first: int = 0) -> str:
-    """Return why a peer must ignore the messages of `sender`, or "" if it may take them. It ignores a removed member. It
-    also ignores a member that runs on its old disk after that disk was replaced, which shows in too low an incarnation
-    (disk number). `request` says whether the question is about requests (such as requests for votes, entries and
-    heartbeats; see `messages.Request`) or about replies.
+    """Return why a peer must ignore `sender`, a removed member or a replaced disk, or "" if it need not. `request` says
+    whether the question is about requests (`messages.Request`) or about replies.
 
     `committed` is the receiver's membership at its commit index, and `latest` the last one in its log. If it has no log
     yet, it goes by `first`, the lowest incarnation that its settings allow. A higher incarnation than the expected one is

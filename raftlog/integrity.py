@@ -68,7 +68,7 @@ class Comparison:
         self._hashes: dict[PeerId, dict[LogId, bytes]] = {}
 
     def hear(self, peer: PeerId, at: LogId, state_hash: bytes, membership: Membership) -> None:
-        """`peer` has this hash at this position. It may be this peer."""
+        """Record the hash of `peer`, which may be this peer, and judge the position `at`."""
         known = self._hashes.setdefault(peer, {})
         known[at] = state_hash
         while len(known) > KEPT:
@@ -77,7 +77,7 @@ class Comparison:
         self._judge(at, membership)
 
     def _forget_removed(self, membership: Membership) -> None:
-        """They send no more hashes, so nothing else would end what they have caused."""
+        """Forget removed peers. They send no more hashes, so nothing else would end what they have caused."""
         for peer in [peer for peer in self._hashes if membership.has_removed(peer)]:
             del self._hashes[peer]
             self.diverged.pop(peer, None)
@@ -122,7 +122,7 @@ ACCEPT_LOSS = "Replace it, or accept the loss: delete the file `forked` in its d
 
 
 def fork_error(forked: str, why: str) -> StoreError:
-    """What a peer that has seen a fork ends with, where another would start again by itself because of `why`."""
+    """Return the error that ends a peer that has seen a fork, where another would restart by itself because of `why`."""
     return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory. {ACCEPT_LOSS}")
 
 
@@ -146,7 +146,7 @@ class NodeComparison(Comparison):
         self._node = node
 
     def tell(self, at: LogId, state_hash: bytes) -> None:
-        """This peer has this hash: compare it, and send it to the others."""
+        """Send this peer's hash to the others, and compare it with theirs."""
         state = self._node.core.state
         message = StateHash(state.term, at, state_hash)
         self._node.transport.send([Envelope(self.me, peer, message) for peer in state.peers()])

@@ -123,7 +123,7 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
 
 
 def _check_change(core: RaftCore, state: CoreState, leader: Leader) -> None:
-    """The last membership is not committed. It must follow from the one before, by the rules of `member_rules`."""
+    """Check that the last membership, which is uncommitted, follows from the one before by `member_rules`."""
     since = state.log.membership_since
     old, new = state.log.membership_at(since - 1), state.membership
     if not old.voters:
@@ -198,7 +198,7 @@ class Before(NamedTuple):
 
 
 def core_now(core: RaftCore) -> Before:
-    """The core as it is now."""
+    """Return a record of the core as it is now."""
     state, log, durability = core.state, core.state.log, core.state.durability
     save, last = durability.in_flight, log.last
     leads = isinstance(state.role, Leader)
@@ -280,8 +280,8 @@ def _check_log_step(core: RaftCore, before: Before, after: Before) -> None:
 
 
 def _check_led_on(core: RaftCore, before: Before, after: Before) -> None:
-    """A leader commits by counting only entries of its own term (section 5.4.2). It answers a read when a majority
-    has confirmed the round and the index is applied (thesis, 6.4)."""
+    """Check a leader that has stayed in its term. It commits by counting only entries of that term (section 5.4.2), and
+    answers a read when a majority has confirmed the round and the index is applied (thesis, 6.4)."""
     state, leader = core.state, core.state.role
     assert isinstance(leader, Leader)
     if after.stable < before.stable:
@@ -299,7 +299,8 @@ def _check_led_on(core: RaftCore, before: Before, after: Before) -> None:
 
 
 def _check_confirmed(core: RaftCore, before: Before, context: int, index: int) -> None:
-    """Since `before`, a voter may have confirmed the round and then come, gone or ceased to count."""
+    """Check that a majority has confirmed the round. Since `before`, a voter may have done so and then come, gone or ceased
+    to count."""
     state, leader = core.state, core.state.role
     assert isinstance(leader, Leader)
     seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts or peer in before.counting]
@@ -410,7 +411,7 @@ class GroupWitness:
         self._seen[state.me, state.boot] = state.commit
 
     def forget(self, peer: PeerId) -> None:
-        """The peer starts again with an empty disk."""
+        """Forget how far the peer's log was compared, because it starts again with an empty disk."""
         self._seen = {key: upto for key, upto in self._seen.items() if key[0] != peer}
 
     def _check_went_back(self, core: RaftCore) -> None:

@@ -1,8 +1,7 @@
 """The names of the journal lines that say why something happened to a peer.
 
-A peer's journal is its record of starts, votes and changes of role, which `shardkv inspect` shows. The names below are on
-disk, so they never change. Older releases refuse a line with more items, but accept any name and show it as it is. So each
-fact is a line of its own, and a number is part of the name.
+The names are on disk, so they never change. Older releases refuse a line with more items, but accept any name and show it
+as it is. So each fact is a line of its own, and a number is part of the name.
 """
 
 from __future__ import annotations
@@ -11,11 +10,10 @@ from enum import StrEnum
 
 
 class Cause(StrEnum):
-    """This says why a peer has started an election, as far as the peer itself can tell.
+    """Why a peer has started an election, as far as it can tell.
 
-    Each value is the text of a line in the peer's journal, the history of events that it keeps on disk. Such a line follows
-    each line "candidate". The line's field `peer` is the leader of the term before, or None if the candidate knew no leader
-    of that term.
+    Such a line follows each line "candidate". Its `peer` is the leader of the term before, or None if the candidate knew
+    none.
     """
 
     TIMEOUT = "election cause: timeout"

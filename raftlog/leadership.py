@@ -1,5 +1,4 @@
-"""This module has the rules for a leader: it replicates its log, commits entries, answers reads and hands over (sections
-5.3, 5.4 and 8).
+"""How a leader replicates its log, commits entries, answers reads and hands over (sections 5.3, 5.4 and 8).
 
 The functions change the `Leader` role and the core's state. The sections are in the order in which a leader needs
 them: the beginning of a term, proposals, sending entries, replies and commit, heartbeats, reads, handing over. The
@@ -56,11 +55,10 @@ def append_empty(state: CoreState, leader: Leader) -> LogId:
 
 
 def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
-    """Bring the leader's list of followers in line with the present membership: keep a `Progress` (the record of how far a
-    follower's log has got) for each other member, and for nobody else.
+    """Keep a `Progress` for each other member, and for nobody else.
 
-    A peer that replaces one with a lost disk gets a fresh record, and does not count for a majority until it reports that
-    it has caught up. `state` is this peer's Raft state, and `leader` is what it keeps track of as the leader.
+    A peer with a new incarnation gets a fresh one, and does not count for a majority until it reports that it has caught
+    up.
     """
     peers = state.peers()
     for peer in peers:
@@ -78,11 +76,11 @@ def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
 
 
 class ProposalRefusal(IntEnum):
-    """This says why a proposal was not appended to the log. A refused proposal certainly has no effect."""
+    """Why a proposal was not appended to the log. A refused proposal certainly has no effect."""
 
     NOT_LEADER = 1
     TRANSFERRING = 2
-    """The leader takes no proposals, because it is handing its leadership to another peer."""
+    """The leader is handing over to another peer."""
     TOO_LARGE = 3
     BUSY = 4
     """The log has too many bytes that are not committed yet. Try again later."""
@@ -137,13 +135,12 @@ def _append(state: CoreState, leader: Leader, proposals: Sequence[Proposal]) -> 
 
 
 def replicate(state: CoreState, leader: Leader, now: float) -> None:
-    """Send each peer the entries that it may get now. Peers that need the same entries share one message, which is encoded
-    once.
+    """Send each peer the entries that it may get now. Peers that need the same entries share one message, encoded once.
 
-    A learner (a member that does not vote) gets nothing before the first entry of this term is committed. Otherwise it
-    could be the only running peer with an entry of this term. A candidate whose log already makes the learner a voter would
-    then need the learner's vote, and be refused for its older log. The learner itself does not campaign, so nobody would be
-    elected. Holding entries back is safe: it looks like a slow network, and a learner counts for no majority.
+    A learner gets nothing before the first entry of this term is committed. Otherwise it could be the only running peer
+    with an entry of this term. A candidate whose log already makes the learner a voter would then need the learner's vote,
+    and be refused for its older log. The learner itself does not campaign, so nobody would be elected. Holding entries back
+    is safe: it looks like a slow network, and a learner counts for no majority.
     """
     last = state.log.last.index
     shared: dict[int, AppendEntries] = {}
@@ -381,8 +378,7 @@ def maybe_commit(state: CoreState, leader: Leader) -> None:
 
 
 def on_heartbeat_time(state: CoreState, leader: Leader, now: float) -> None:
-    """Send the regular heartbeats when the leader's timer is due. If the group has had no work for a while and all peers
-    have answered the last heartbeat, the group is idle: heartbeats are then sent only every `idle_heartbeat_s` seconds."""
+    """Send the regular heartbeats when the leader's timer is due: in an idle group, only every `idle_heartbeat_s`."""
     idle = _is_idle(state, leader, now)
     if idle and now < leader.idle_until:
         leader.next_heartbeat = leader.idle_until
@@ -417,9 +413,10 @@ def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
 
 
 def end_idle(state: CoreState, leader: Leader) -> None:
-    """Record that the group is busy, and return to the usual interval of heartbeats if it was idle. A group is idle if it
-    has had no work for a while; its leader then sends heartbeats only rarely. Peers that have answered one of the last two
-    heartbeats count as heard just now, because nobody has asked them since."""
+    """Record that the group is busy, and return to the usual interval of heartbeats if it was idle.
+
+    Peers that have answered one of the last two heartbeats count as heard just now, because nobody has asked them since.
+    """
     now = leader.busy_at = state.now
     if now < leader.idle_until:
         leader.idle_until = now
@@ -437,9 +434,7 @@ def broadcast(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Progress]], context: int) -> None:
-    """Send a heartbeat to each peer in `to`, which pairs the peer's id with the leader's record of its log. `context`
-    numbers this round of heartbeats, and comes back in the replies. The commit index in a heartbeat is never beyond what
-    its receiver has acknowledged."""
+    """Send the heartbeat of round `context` to each peer in `to`, with no commit index beyond what it has acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
     no_lease = not state.uses_lease and state.committed_level >= features.FAST_FAILOVER
     for peer, progress in to:
@@ -451,9 +446,8 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
 def _is_needed(state: CoreState, peer: PeerId) -> bool:
     """Return whether the group has no majority without `peer`, because it has at most two voters (see `Heartbeat.needed`).
 
-    `peer` is counted as a voter even if it is still a learner (a member that does not vote), because it may be promoted by
-    the time it gets the heartbeat. The voters of the committed membership count too, because a later change may still be
-    truncated.
+    `peer` counts as a voter even if it is a learner, because it may be promoted by the time it gets the heartbeat. The
+    voters of the committed membership count too, because a later change may still be truncated.
     """
     members = state.membership
     if len(members.voters) > 2 or members.level < features.NEEDED_PEERS:
@@ -497,9 +491,10 @@ def hedge(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
-    """Return whether this leader has heard a majority, itself included, within `election_max_s`. Time in which the leader
-    sent hardly any heartbeats, because the group had no work, is not counted. A peer with which a long message is being
-    exchanged counts as heard."""
+    """Return whether this leader has heard a majority, itself included, within `election_max_s`.
+
+    Idle time does not count. A peer with which a long message is being exchanged counts as heard.
+    """
     members, longest_s = state.log.membership, state.config.election_max_s
     heard = int(state.me in members.voting)
     for peer, progress in leader.progress.items():
@@ -510,8 +505,7 @@ def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
 
 
 def lease_until(state: CoreState, leader: Leader) -> float:
-    """Return the time until which no other peer can have been elected, or minus infinity if this leader has no lease. Until
-    that time the leader can answer reads without asking a majority.
+    """Return the end of this leader's lease, or minus infinity if it has none.
 
     The lease counts from the time when the leader *sent* a heartbeat that a majority has confirmed. There is no lease
     before the term's first entry is applied, because only then does the state have everything that earlier leaders
@@ -528,12 +522,10 @@ def lease_until(state: CoreState, leader: Leader) -> float:
 
 
 def read(state: CoreState, leader: Leader, token: Any) -> None:
-    """Queue a linearizable read, which may be answered when a majority has confirmed this leader in the next round of
-    heartbeats.
+    """Queue a linearizable read for the next round of heartbeats.
 
-    `token` is any object by which the caller recognizes the read. It comes back with the decision, as a `ReadDone` in
-    `state.reads_done`. The read is refused if too many reads wait, or if this peer has lost its state machine's data and
-    waits for a snapshot.
+    `token` is any object, and comes back with the decision in `state.reads_done`. The read is refused if too many wait, or
+    if this peer has lost its state.
     """
     if state.needs_snapshot or leader.waiting_reads() >= state.config.reads_max:
         state.mark("reads refused")
@@ -562,9 +554,8 @@ def begin_round(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _enough_voters(state: CoreState, leader: Leader, now: float) -> list[tuple[PeerId, Progress]] | None:
-    """Choose the voters that shall confirm, for a read, that this peer still leads: just enough for a majority together
-    with this peer, and those that were heard most recently. Return the id of each with the leader's record of its log, or
-    None if too few were heard lately."""
+    """Choose the most recently heard voters that make a bare majority with this peer, to confirm a read. Return None if too
+    few were heard lately."""
     since = now - 2 * state.config.heartbeat_s
     membership = state.membership
     wanted = membership.quorum - membership.is_voter(state.me)
@@ -586,9 +577,7 @@ def confirm_reads(state: CoreState, leader: Leader) -> None:
 
 
 def answer_reads(state: CoreState, leader: Leader) -> None:
-    """Allow the waiting linearizable reads to be answered (by adding them to `state.reads_done`) if two things hold: a
-    majority has confirmed this leader in a round of heartbeats sent for them, and the state machine has applied all entries
-    that were committed when that round began."""
+    """Release the reads of each confirmed round, once everything that was committed at its beginning is applied."""
     while leader.confirmed and leader.confirmed[0].index <= state.applied:
         state.reads_done.extend(ReadDone(token, True) for token in leader.confirmed.popleft().tokens)
 
@@ -654,8 +643,7 @@ def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
-    """If this leader has lost its state machine's data and waits for a snapshot, hand the leadership to a voter that has
-    its data, as soon as there is one.
+    """If this leader has lost its state, hand over to a voter that has one, as soon as there is such a voter.
 
     Such a peer leads only if nobody else could win, because it alone had the end of the log. Until it has handed over, the
     group serves no writes and no reads.
@@ -690,8 +678,7 @@ def _needs_a_short_voter(state: CoreState, leader: Leader) -> bool:
 
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
-    """Return whether the follower `peer` may delete its state machine's data, to make room on its disk for a snapshot up to
-    the index `at`.
+    """Return whether the follower `peer` may delete its state, to make room for a snapshot at the index `at`.
 
     Not counting `peer`, a majority must have their data and all entries up to `at`, and must have been heard lately. A new
     leader says no for a while, because at first it counts all peers as heard.
@@ -717,8 +704,7 @@ def may_change_membership(state: CoreState, leader: Leader) -> bool:
 
 
 def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnation: int, now: float) -> str:
-    """Return why the leader does not accept now that `peer` gets a new disk with the number `incarnation`, or "" if it
-    accepts."""
+    """Return why the leader does not accept this new `incarnation` of `peer` now, or "" if it does."""
     membership = state.membership
     known = membership.incarnation_of(peer)
     if known is None or not membership.is_voter(peer):
@@ -743,12 +729,11 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
 
 
 def with_incarnation(membership: Membership, peer: PeerId, incarnation: int) -> Membership:
-    """Return a copy of the membership in which the voter `peer` has this incarnation (disk number)."""
+    """Return a copy of the membership in which the voter `peer` has this incarnation."""
     voters = tuple(Member(m.id, incarnation) if m.id == peer else m for m in membership.voters)
     return replace(membership, voters=voters)
 
 
 def membership_proposal(membership: Membership, time_ms: int) -> Proposal:
-    """Return the proposal for a log entry that makes `membership` the group's membership. `time_ms` is the timestamp for
-    the entry, in ms since 1970."""
+    """Return the proposal of an entry with this membership, at the group's time `time_ms`."""
     return Proposal(dumps(pack_membership(membership)), time_ms, EntryKind.MEMBERSHIP)

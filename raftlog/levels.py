@@ -45,7 +45,7 @@ class Level(Protocol):
     """The level of a group, at one of its peers."""
 
     def committed(self) -> int:
-        """The level, as far as this peer knows. It never falls while the peer runs."""
+        """Return the level, as far as this peer knows. It never falls while the peer runs."""
         ...
 
     async def raise_to(self, level: int) -> None:
@@ -89,7 +89,7 @@ class GroupLevel:
         raise NotRaised(f"no majority has accepted level {level} within {RAISE_S:g} s", later=True)
 
     def _members_offer(self, level: int) -> bool:
-        """Whether a majority is known to offer the level. Raises `NotRaised` if a member is known not to."""
+        """Return whether a majority is known to offer the level. Raises `NotRaised` if a member is known not to."""
         state = self._node.core.state
         offers = {peer: offer for peer in state.peers() if (offer := self._offered(peer)) is not None}
         if old := [str(peer) for peer, offer in offers.items() if offer < level]:

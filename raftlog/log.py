@@ -39,20 +39,20 @@ class LogView:
         return next((entry.time_ms for entry in reversed(self._entries) if entry.time_ms), 0)
 
     def membership_at(self, index: int) -> Membership:
-        """The latest membership at or below `index`, which must not be below the base."""
+        """Return the latest membership at or below `index`, which must not be below the base."""
         if index < self.base.index:
             raise ValueError(f"index {index} is below the log's base {self.base.index}")
         return next(m for i, m in reversed(self._memberships) if i <= index)
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`, also for the base; None if the log does not have the entry."""
+        """Return the term of the entry at `index`, also for the base; None if the log does not have the entry."""
         if index == self.base.index:
             return self.base.term
         at = index - self.base.index - 1
         return self._entries[at].id.term if 0 <= at < len(self._entries) else None
 
     def id_at(self, index: int) -> LogId:
-        """The position at `index`. The log must have it."""
+        """Return the position at `index`. The log must have it."""
         at = index - self.base.index - 1
         if at == -1:
             return self.base
@@ -60,7 +60,7 @@ class LogView:
         return self._entries[at].id
 
     def slice(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """The entries first..last, but not more than `bytes_max` bytes. At least one entry is returned."""
+        """Return the entries first..last, cut to `bytes_max` bytes but never to less than one entry."""
         low = first - self.base.index - 1
         high = last - self.base.index
         assert low >= 0, f"entries from {first} are compacted: base {self.base}"
@@ -70,7 +70,7 @@ class LogView:
         return tuple(self._entries[low : max(cut, low + 1)])
 
     def bytes_between(self, above: int, upto: int) -> int:
-        """The size of the entries with above < index <= upto."""
+        """Return the size of the entries with above < index <= upto."""
         first = max(above - self.base.index, 0)
         return self._sizes[max(upto - self.base.index, first)] - self._sizes[first]
 
@@ -80,8 +80,8 @@ class LogView:
         return self._sizes[-1] - self._sizes[0]
 
     def first_index_of_term(self, index: int, floor: int) -> int:
-        """The lowest index above `floor` from which on all entries up to `index` have the same term. A follower tells
-        it to its leader, which then skips the whole term."""
+        """Return the lowest index above `floor` from which on all entries up to `index` have the same term. A follower
+        tells it to its leader, which then skips the whole term."""
         term = self.term_at(index)
         low = max(floor, self.base.index) + 1
         start = low - self.base.index - 1
@@ -89,7 +89,7 @@ class LogView:
         return low + bisect_left(self._entries, term or 0, start, end, key=lambda e: e.id.term) - start
 
     def last_index_of_term(self, term: int, below: int) -> int | None:
-        """The highest index at or below `below` that has exactly this term; None if there is none."""
+        """Return the highest index at or below `below` that has exactly this term; None if there is none."""
         end = max(min(below, self.last.index) - self.base.index, 0)
         at = bisect_left(self._entries, term + 1, 0, end, key=lambda e: e.id.term) - 1
         if at >= 0 and self._entries[at].id.term == term:

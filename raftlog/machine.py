@@ -57,17 +57,17 @@ class Operation(_NumbersAndCommand):
 
 
 def plain(command: bytes) -> Operation:
-    """An operation without a session. It takes effect each time it is in the log."""
+    """Return an operation without a session. It takes effect each time it is in the log."""
     return Operation(0, 0, 0, 0, command)
 
 
 def encode_operations(operations: Sequence[Operation]) -> bytes:
-    """The data of an entry with these operations."""
+    """Return the data of an entry with these operations."""
     return dumps([[*op] if op.token is None else [*op, op.token] for op in operations])
 
 
 def decode_operations(data: bytes) -> list[Operation]:
-    """The operations of an entry. Raises `CodecError`."""
+    """Decode the operations of an entry. Raises `CodecError`."""
     operations = []
     for item in array(loads(data)):
         if type(item) is list and len(item) == 6:
@@ -83,7 +83,7 @@ def decode_operations(data: bytes) -> list[Operation]:
 
 
 def operation_of(item: Any) -> Operation:
-    """One operation, as it is in a request: without a token. Raises `CodecError`."""
+    """Decode one operation, as it is in a request: without a token. Raises `CodecError`."""
     client, seq, acked_below, as_of, command = item if type(item) is list and len(item) == 5 else array(item, 5)
     if (
         type(client) is type(seq) is type(acked_below) is type(as_of) is int
@@ -141,10 +141,10 @@ class StateMachine(Protocol):
     """The names of its tables. "meta" is not allowed."""
 
     settles_late: bool = False
-    """`scope` and `apply` read nothing that `settle` writes, and no sessions."""
+    """Whether `scope` and `apply` read nothing that `settle` writes, and no sessions."""
 
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
-        """Where the session of this command is, for example the bytes of a shard's number. None if the command needs
+        """Return where the session of this command is, for example the bytes of a shard's number. None if the command needs
         no session."""
         return None
 
@@ -162,16 +162,16 @@ class StateMachine(Protocol):
         return
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
-        """The encoded reply to an operation that was refused. `tick` is the present one of the scope."""
+        """Return the encoded reply to an operation that was refused. `tick` is the present one of the scope."""
         raise AssertionError(f"{type(self).__name__} has sessions, and no reply to {why.name}")
 
     def grows(self, command: bytes) -> bool:
-        """The command may need more space. Such commands are refused while the disk is nearly full."""
+        """Return whether the command may need more space. Such commands are refused while the disk is nearly full."""
         return True
 
     def weight(self, command: bytes) -> int:
-        """For how many operations the command counts when they are put into entries. A peer does nothing else while it
-        applies an entry, so give more weight to commands that can take long."""
+        """Return for how many operations the command counts when they are put into entries. A peer does nothing else while
+        it applies an entry, so give more weight to commands that can take long."""
         return 1
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
@@ -179,13 +179,13 @@ class StateMachine(Protocol):
         return False
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
-        """The earliest command that the machine needs at a certain time; None if it waits for nothing. The leader
-        proposes the command when this time has come, without a session. Called after each entry, so it must be fast. It
-        may not read what `settle` writes."""
+        """Return the earliest command that the machine needs at a certain time; None if it waits for nothing. The leader
+        proposes the command when this time has come, without a session. Called after each entry, so it must be fast. It may
+        not read what `settle` writes."""
         return None
 
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """16 bytes that are equal on all peers with the same state, sessions included. It must be fast, so update it
+        """Return 16 bytes that are equal on all peers with the same state, sessions included. It must be fast, so update it
         in `apply`."""
         ...
 
@@ -230,17 +230,16 @@ class Caller(Protocol):
 
     @property
     def token(self) -> bytes:
-        """Whose it is. Callers with different tokens are served in turn."""
+        """The caller's token. Callers with different tokens are served in turn."""
         ...
 
     @property
     def gone(self) -> bool:
-        """It no longer waits."""
+        """Whether the caller no longer waits."""
         ...
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """True if the caller must first receive earlier replies. Then `again` is called when it has, or when it is
-        gone."""
+        """Return whether the caller must first receive earlier replies. If so, call `again` when it has, or is gone."""
         ...
 
 
@@ -271,7 +270,7 @@ class ReplicatedStateMachine(Protocol):
         ...
 
     def time_ms(self) -> int:
-        """The group's time now, as far as this peer knows it. No state may depend on it."""
+        """Return the group's time now, as far as this peer knows it. No state may depend on it."""
         ...
 
     @property

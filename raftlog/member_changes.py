@@ -66,8 +66,8 @@ async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
 
 
 async def _ready_leader(node: Node) -> Leader | None:
-    """The role of this peer, as soon as it may change the membership. None if it does not lead. A majority must confirm
-    it: a leader that was replaced would refuse things because of an old membership."""
+    """Return the role of this peer, as soon as it may change the membership. None if it does not lead. A majority must
+    confirm it: a leader that was replaced would refuse things because of an old membership."""
     state = node.core.state
     leader = state.role
     if not isinstance(leader, Leader):

@@ -37,7 +37,7 @@ NEEDS_NEWER = "the group admits each disk of this learner separately: use a newe
 
 
 def is_stranger(state: CoreState, first: Membership, peer: PeerId, incarnation: int) -> bool:
-    """The peer belongs to another group of this name. `first` counts until this peer has a log."""
+    """Return whether the peer belongs to another group of this name. `first` counts until this peer has a log."""
     agreed = state.committed_membership if state.committed_membership.voters else first
     if agreed.level < features.MEMBER_CHANGES and peer in agreed.peers:
         return False
@@ -45,7 +45,7 @@ def is_stranger(state: CoreState, first: Membership, peer: PeerId, incarnation: 
 
 
 def is_confirmed(state: CoreState, leader: Leader, context: int) -> bool:
-    """A majority has answered a heartbeat after round `context`."""
+    """Return whether a majority has answered a heartbeat after round `context`."""
     members = state.membership
     return sum(_has_answered(state, leader, voter, context) for voter in members.voting) >= members.quorum
 
@@ -95,7 +95,7 @@ def add_learner(
 
 
 def _with_request(members: Membership, new: Member, asked: Addition) -> Membership | str:
-    """The members after this request, or why it is refused. A learner without a record gets this one."""
+    """Return the members after this request, or why it is refused. A learner without a record gets this one."""
     recorded = members.addition_of(new.id)
     if recorded is not None and recorded.address != asked.address:
         return added_elsewhere(new.id, recorded.address)
@@ -106,7 +106,7 @@ def _with_request(members: Membership, new: Member, asked: Addition) -> Membersh
 
 
 def _with_disk(members: Membership, old: Member, asked: Addition) -> Membership | str:
-    """The members with a new disk of the learner `old`, or why it is refused."""
+    """Return the members with a new disk of the learner `old`, or why it is refused."""
     recorded, learns = members.addition_of(old.id), old.id in dict(members.learners)
     if not learns:
         return _against_adding(members, old) or f"peer {old.id} was not added: run `shardkv peer add`"
@@ -125,14 +125,14 @@ def _with_record(members: Membership, old: Member, record: Addition) -> Membersh
 
 
 def admitted(members: Membership, asked: Addition) -> int | None:
-    """The incarnation of a disk that `add_learner` has taken. None if a later change has taken its place."""
+    """Return the incarnation of a disk that `add_learner` has taken. None if a later change has taken its place."""
     recorded = members.addition_of(asked.id)
     holds = members.level < features.RECORDED_REQUESTS or (recorded is not None and recorded.disk == asked.disk)
     return dict(members.learners).get(asked.id) if holds else None
 
 
 def added_elsewhere(peer: PeerId, address: str) -> str:
-    """Why a second request for one member is refused."""
+    """Return why a second request for one member is refused."""
     return (
         f"peer {peer} is a member already, at {address}: give another machine the next number. "
         "If that address is a mistake, run `shardkv peer remove` first"
@@ -172,8 +172,11 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
-    """It has all that is committed. Under load that may never be so: then it is enough that it has reached the end of the
-    log as it was an election timeout ago (thesis, 4.2.1)."""
+    """Return whether a learner has all that is committed, and renew its goal if it has reached that.
+
+    Under load it may never have all. Then it is enough that it has reached the end of the log as it was an election timeout
+    ago (thesis, 4.2.1).
+    """
     lately = now - state.config.election_max_s
     goal, since = progress.goal
     if progress.match < goal:
@@ -187,7 +190,7 @@ def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
 
 
 def against_removing(members: Membership, peer: PeerId) -> str:
-    """Why this peer cannot be removed, whoever runs; "" if it can."""
+    """Return why this peer cannot be removed, whoever runs; "" if it can."""
     if members.level < features.MEMBER_CHANGES:
         return NEEDS_UPGRADE
     if peer >= members.next_id:
@@ -196,8 +199,8 @@ def against_removing(members: Membership, peer: PeerId) -> str:
 
 
 def majority_lacking(state: CoreState, leader: Leader, peer: PeerId, context: int) -> str:
-    """Why the group would have no majority without `peer`; "" if it would. A voter counts if it has answered a heartbeat
-    after round `context`."""
+    """Return why the group would have no majority without `peer`; "" if it would. A voter counts if it has answered a
+    heartbeat after round `context`."""
     staying = [voter for voter in state.membership.voting if voter != peer]
     silent = [voter for voter in staying if not _has_answered(state, leader, voter, context)]
     if 2 * len(silent) < len(staying):

@@ -84,15 +84,15 @@ class DiskIds:
     ids: Mapping[PeerId, int]
     """The disk id of each peer. A forming peer knows only its own at first, then those of all members."""
     formed: bool
-    """This peer is a voter."""
+    """Whether this peer is a voter."""
 
     def encode(self) -> list[Any]:
-        """For the answer to another member."""
+        """Return the fields of the answer to another member."""
         return [self.formed, _packed(self.ids)]
 
 
 def decode_disk_ids(formed: Any, ids: Any) -> DiskIds:
-    """The inverse of `DiskIds.encode`. Raises `CodecError`."""
+    """Decode the fields that `DiskIds.encode` returns. Raises `CodecError`."""
     if type(formed) is not bool:
         raise CodecError("a member's answer does not say whether it is formed")
     return DiskIds(_unpacked(ids), formed)
@@ -148,7 +148,7 @@ def read_disk_ids(txn: ReadTxn, mode: Mode) -> DiskIds:
 
 
 def next_disk_ids(me: PeerId, mine: DiskIds, members: Sequence[PeerId], answers: Mapping[PeerId, DiskIds]) -> DiskIds:
-    """What a forming peer knows after a round of `answers`: the same as before, the list of all members, or that it
+    """Return what a forming peer knows after a round of `answers`: the same as before, the list of all members, or that it
     is formed. Raises `DiskWasLost`."""
     has_list = len(mine.ids) == len(members)
     lists = {peer: theirs for peer, theirs in answers.items() if len(theirs.ids) == len(members)}

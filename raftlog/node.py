@@ -1,4 +1,4 @@
-"""This module has the node, which runs one peer. It is the only place where clock, disk and network meet the Raft core.
+"""The node, which runs one peer: the only place where clock, disk and network meet the Raft core.
 
 Input is queued and processed in *turns*. A turn is synchronous: it gives the core the messages that have come, proposes
 what clients have submitted as few entries, starts a heartbeat round for new reads, and lets time pass. Then it carries out
@@ -87,8 +87,7 @@ from shardkv.store.failpoints import durable_step
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """This describes a node at one moment: its role, its term and how far its log has got. A position in the log is given
-    as an index, unless its type is `LogId`."""
+    """A node's role, term and log positions at one moment. A position is an index, unless its type is `LogId`."""
 
     role: RaftRole
     mode: Mode
@@ -104,10 +103,10 @@ class NodeStatus:
     stable: int
     base: LogId
     log_from: int
-    """This is the index of the oldest entry that this peer can still send to another one. It may be below `base`, because
-    compacted entries stay on disk while another peer needs them."""
+    """The oldest index that this peer can still send. It may be below `base`, because compacted entries stay on disk while
+    another peer needs them."""
     snapshots: int
-    """This counts the snapshots that the peer has received and installed since its start."""
+    """How many snapshots the peer has installed since its start."""
     membership: Membership
     log_bytes: int
     pending_bytes: int
@@ -133,19 +132,14 @@ LAST = durable_step("last", "the last lines of a stopping peer's journal")
 
 
 class StorageStalled(StoreError):
-    """This error ends a peer whose write to its log has taken longer than `storage_stall_s`."""
+    """The error that ends a peer whose save has taken longer than `storage_stall_s`."""
 
     WORDS = "a save took longer than"
-    """The error's text begins with these words. `shardkv chaos` looks for them in the last output of a peer that has
-    exited."""
+    """The beginning of the error's text. `shardkv chaos` looks for it in the last output of a peer that has exited."""
 
 
 def _check_levels(message: Message) -> None:
-    """Raise `UnknownLevel` if the message brings an entry or a snapshot of a feature level that this program does not
-    support, and therefore must not store.
-
-    A feature level is a version of the rules by which peers apply the log.
-    """
+    """Raise `UnknownLevel` if the message brings an entry or a snapshot of an unknown level, which must not be stored."""
     if type(message) is AppendEntries:
         for entry in message.entries:
             check_level(entry)
@@ -154,8 +148,7 @@ def _check_levels(message: Message) -> None:
 
 
 class Node:
-    """A `Node` runs one peer of one Raft group. It feeds messages, operations and the time to the Raft core, and carries
-    out what the core asks for on the log, the state machine and the network. Each pass of its loop is called a *turn*.
+    """One running peer. It gives the core its input, and carries out the effects on log, state machine and network.
 
     `clock` is any monotonic clock in seconds that also counts suspended time. `wall_ms` is the wall time, which may be
     wrong. `fatal(exception)` is called once if the peer must exit. It is allowed to end the process instead of returning.
@@ -163,16 +156,14 @@ class Node:
 
     _gather_bytes = GATHER_BYTES
     _gather_until: float | None = None
-    """A follower delays applying its committed entries until this time, to apply several at once (see `GATHER_BYTES`). It
-    is None if nothing is being delayed."""
+    """Until when a follower delays applying its committed entries (see `GATHER_BYTES`). None if it delays nothing."""
     _has_saved = False
-    """This is true if the present turn of the loop has begun a write to the log."""
+    """Whether the present turn has begun a save."""
     _passed_on = (0, float("-inf"), 0)
-    """This records the last attempt to hand over the leadership because writing state/ is slow: its term, its time, and the
-    chosen peer."""
+    """The term, the time and the chosen peer of the last attempt to hand over because of a slow state/."""
     on_fork: Callable[[str], Any] | None = None
-    """If set, this is called with a description when this peer first sees that its log and the leader's contradict each
-    other in committed entries, so that writes may be lost (`CoreState.forked`)."""
+    """Called with a description when this peer first sees that its group contradicts its own history, so that writes may be
+    lost (`CoreState.forked`)."""
 
     def __init__(
         self,
@@ -219,10 +210,9 @@ class Node:
         self._alarm = TimedEvent()
         self._ring: Callable[[], Any] = self._alarm.ring
         self._in_turn = False
-        """This is true while a turn of the loop is running or is about to begin, so that the node need not be woken."""
+        """Whether a turn is running or about to begin, so that the node need not be woken."""
         self.failure: Exception | None = None
-        """This is the exception that a turn of the loop has raised, or None. After one, no turn follows, and nothing is
-        written to state/ any more."""
+        """The exception that a turn has raised. After one, no turn follows, and nothing is written to state/."""
         self._stopping = False
         self._nursery: trio.Nursery | None = None
         self._role: tuple[int, PeerId | None] = (0, None)
@@ -232,15 +222,12 @@ class Node:
 
     @property
     def view(self) -> ReadTxn:
-        """Return a read-only view of this peer's present state, which may lag behind the leader's. The view is valid until
-        the next `await`."""
+        """A read-only view of this peer's state, which may lag behind the leader's. Valid until the next `await`."""
         return self.rsm.view
 
     @property
     def lease_reads(self) -> bool:
-        """Return whether this peer, when it leads, answers reads on the strength of its lease, without asking a majority. A
-        lease is the short time after a confirmed heartbeat in which no other leader can be elected. The setting cannot
-        change, because its followers rely on it."""
+        """Whether this peer answers reads by its lease when it leads. It cannot change, because followers rely on it."""
         return self.core.state.uses_lease
 
     def is_leader(self) -> bool:
@@ -248,22 +235,20 @@ class Node:
         return isinstance(self.core.state.role, Leader)
 
     def leader(self) -> PeerId | None:
-        """Return the id of the peer that this one believes to be the leader, or None. The caller evidently needs a leader,
-        so the call also makes an idle group check that it still has one.
+        """Return the peer that this one believes to lead, or None.
 
-        A group is idle if it has had no work for a while; its leader then sends heartbeats only rarely.
+        The caller evidently needs a leader, so the call also makes an idle group check that it still has one.
         """
         self._end_idle()
         return self.core.state.leader
 
     def _end_idle(self) -> None:
-        """If the group is idle and its heartbeats are rare, make it check now that it still has a leader."""
+        """Make an idle group check now that it still has a leader."""
         if self.core.end_idle(self.clock()):
             self._ring()
 
     def _unreachable(self, peer: PeerId) -> None:
-        """Tell the core that the transport has lost its connection to `peer` and could not connect again. If that peer is
-        the leader, an election may begin without a timeout."""
+        """Tell the journal and the core that the connection to `peer` broke, and that a new dial has failed."""
         now = self.clock()
         self._journal.unreachable(peer, now)
         self.core.unreachable(peer, now)
@@ -308,22 +293,21 @@ class Node:
 
     @property
     def no_space(self) -> bool:
-        """Return whether this peer's disk, or the size limit of its database, is nearly full. The code that watches the
-        disk sets this property."""
+        """Whether this peer is short of space. The code that watches the disk sets it."""
         return self.core.state.no_space
 
     @no_space.setter
     def no_space(self, alarm: bool) -> None:
-        """Record whether this peer is short of space: `alarm` is true if its disk is nearly full, or its database is near
-        its size limit. The code that watches the disk sets this property."""
+        """Record whether this peer is short of space, and wake the node."""
         self._end_idle()
         self.core.set_no_space(alarm)
         self._ring()
 
     def replace_member(self, peer: PeerId, incarnation: int) -> LogId | ReplacementRefused:
-        """Propose that the voter `peer` continues with a new disk that has the number `incarnation`. Return the position of
-        the entry, or why it was refused. Use `shardkv.raftlog.membership.admit_replacement`, which also waits for the
-        commit."""
+        """Propose that the voter `peer` continues with a new `incarnation`. Return the entry's position, or the refusal.
+
+        Use `shardkv.raftlog.membership.admit_replacement`, which also waits for the commit.
+        """
         outcome = self.core.replace_member(peer, incarnation, self.time_ms(), self.clock())
         self._ring()
         return outcome
@@ -339,7 +323,7 @@ class Node:
         return outcome
 
     def propose_level(self, level: int) -> None:
-        """Propose to raise the group's feature level, the version of the rules by which peers apply the log, to `level`.
+        """Propose to raise the group's level.
 
         Nothing happens if that is not possible now, for example because this peer does not lead.
         `shardkv.raftlog.levels.GroupLevel` repeats this call and waits for the commit, so use that instead.
@@ -359,7 +343,7 @@ class Node:
         self._ring()
 
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
-        """Queue an operation, to be proposed in the next turn of the loop. This never blocks.
+        """Queue an operation, to be proposed in the next turn. Never blocks.
 
         `done` is called exactly once with the outcome, perhaps before `submit` returns: for example if this peer does not
         lead, or its queue is full. Equal operations that belong to a client's session (`operation.client`), or that the
@@ -381,9 +365,8 @@ class Node:
             self.wake()
 
     def queue_own(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None:
-        """Queue an operation that the leader issues itself, not for a client, to be proposed in the running pass of the
-        node's loop. `done` is called with the outcome. Unlike `submit`, this accepts the operation even if the queue is
-        full."""
+        """Queue an operation of the leader itself for the running turn, even if the queue is full. `done` gets the
+        outcome."""
         self._submitted.append((operation, done))
         self._submitted_bytes += submitted_size(operation)
 
@@ -468,8 +451,7 @@ class Node:
             nursery.cancel_scope.cancel()
 
     async def _live(self) -> None:
-        """Run the turns of the node's loop, and sleep while there is no work, until the node stops or a turn raises an
-        exception."""
+        """Run turns, and sleep while there is no work, until the node stops or a turn raises."""
         assert self._nursery is not None
         self._nursery.start_soon(self._alarm.run)
         while not self._stopping and self.failure is None:
@@ -484,14 +466,13 @@ class Node:
             raise self.failure
 
     def at_once(self, sink: Callable[[Sequence[T]], None], *, alone: bool = False) -> Callable[[Sequence[T]], None]:
-        """Wrap `sink`, a function that gives the node a batch of input, so that each call also runs one pass of the node's
-        loop at once, in the calling task. Return the wrapper. This saves waking the node's own task, which would take as
-        long as the pass.
+        """Wrap `sink`, which gives the node a batch of input, so that each call also runs a turn in the calling task.
 
-        If the pass raises, the node's own task raises the exception. With `alone`, the pass runs at once only if no other
-        request waits; otherwise the batch is processed later, and shares a write to the disk with the other requests.
+        That saves waking the node's own task, which would take as long as the turn. If the turn raises, the node's own task
+        raises the exception. With `alone`, the turn runs at once only if no other request waits; otherwise the batch is
+        processed later, and shares a save with the other requests.
 
-        No timer fires in such a pass. After a pause of this process, the leader's messages may still wait in another
+        No timer fires in such a turn. After a pause of this process, the leader's messages may still wait in another
         socket, and an election timeout would then be wrong.
         """
 
@@ -511,13 +492,14 @@ class Node:
         return and_turn
 
     def _ring_by(self) -> None:
-        """Set the timer that wakes the node when the next turn of its loop is due."""
+        """Set the timer that wakes the node when its next turn is due."""
         self._alarm.by(self._due_at())
 
     def _guarded_turn(self, *, timed: bool = True) -> None:
-        """Run one turn (pass) of the node's loop. If it raises, store the exception in `self.failure` instead of passing it
-        on. No turn follows after an exception, because an entry may be half applied and must not reach the disk. Without
-        `timed`, no timer fires in the turn."""
+        """Run one turn, and keep its exception in `self.failure`. Without `timed`, no timer fires.
+
+        No turn follows an exception, because an entry may be half applied and must not reach the disk.
+        """
         try:
             self._turn(timed=timed)
         except Exception as failure:  # noqa: BLE001  # tidy: the node's task raises it
@@ -527,20 +509,19 @@ class Node:
         return trio.current_time() + max(self.due() - self.clock(), 0.0002)
 
     def wake(self) -> None:
-        """Ask the node to run a turn of its loop soon, unless one is running already."""
+        """Ask for a turn soon, unless one is running already."""
         if not self._in_turn:
             self._ring()
 
     @property
     def has_work(self) -> bool:
-        """Return whether input or committed entries are waiting, so that the next turn of the loop should begin without a
-        sleep."""
+        """Whether input or committed entries wait, so that the next turn should begin without a sleep."""
         if self._gather_until is None and self._backlog.entries and self._backlog.has_work:
             return True
         return bool(self._inbox or self._reads or self._entries_wanted or (self._submitted and self._fitting(1)))
 
     def due(self) -> float:
-        """Return the time, on this node's clock, at which the next turn of the loop must begin even if no input arrives."""
+        """Return when the next turn must begin even without input, on this node's clock."""
         due = self.core.deadline()
         if self._gather_until is not None:
             due = min(due, self._gather_until)
@@ -595,15 +576,13 @@ class Node:
         self._in_turn = False
 
     def is_blocked(self) -> bool:
-        """Return whether this peer can take no writes because its state machine's database is too slow. That is so if the
-        changes of applied entries that wait in memory have reached their size limit, and the running write of such changes
-        is taking long. A wait for disk space does not count."""
+        """Return whether this peer can take no writes because state/ is too slow: the unflushed effects have reached their
+        limit, and the running flush takes long. A wait for disk space does not count."""
         slow = self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
         return slow and not self.rsm.writer.waits_for_space
 
     def _pass_on(self, now: float) -> None:
-        """Hand the leadership to the voter with the next higher id, because this leader is too slow at writing the state
-        machine's database (state/).
+        """Hand over to the voter with the next higher id, because this leader is too slow at writing state/.
 
         Nobody knows how fast another peer's database is, so the leadership goes round until it reaches a peer that can
         write. If there is none, it stays where it is after one round.
@@ -624,19 +603,16 @@ class Node:
             self.core.transfer(to, now)
 
     def _successors(self, role: Leader, now: float) -> list[PeerId]:
-        """Return the other voters that could take over from this leader: those that were heard lately and are not
-        recovering from a loss of data. `role` holds what this leader knows of its followers."""
+        """Return the other voters that could take over: those that were heard lately and have lost no data."""
         state = self.core.state
         voters = [peer for peer in state.peers() if state.membership.is_voter(peer)]
         return [peer for peer in voters if role.progress[peer].may_lead(now - state.config.election_min_s)]
 
     def _may_gather(self) -> bool:
-        """Return whether this follower may delay applying its committed entries, because applying several at once takes
-        less CPU time. It may until the waiting entries have `GATHER_BYTES` bytes.
+        """Return whether this follower may delay applying its committed entries (see `GATHER_BYTES`).
 
-        Only a pass of the node's loop that has written new entries to the log may delay. So the next heartbeat, which
-        brings no entries, makes the follower apply everything. The follower would not learn any sooner that the newest
-        entry is committed.
+        Only a turn that has begun a save may delay. So the next heartbeat, which brings no entries, makes the follower
+        apply everything. It would not learn any sooner that the newest entry is committed.
         """
         if not self._has_saved or not self._backlog.entries or self.rsm.waiters or self.is_leader():
             return False
@@ -692,11 +668,8 @@ class Node:
         return 0 < waiting.time_ms < self.time_ms() - 1000 * limit_s
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
-        """Encode these operations as the data of one log entry, in the format of the group's present feature level. The
-        level may have changed since the operations were submitted.
-
-        A feature level is a version of the rules by which peers apply the log.
-        """
+        """Encode operations as one entry's data, for the present level, which may have changed since they were
+        submitted."""
         if self.core.state.membership.level < features.AUTHORS:
             operations = [Operation(*operation) for operation in operations]  # without their tokens
         return encode_operations(operations)
@@ -728,9 +701,8 @@ class Node:
         return NotTaken(Shortage.BUSY if refusal is ProposalRefusal.BUSY else refusal.name.lower())
 
     def _carry_out_all(self) -> None:
-        """Do everything that the Raft core asks for (send, save, apply) until it asks for nothing more. Messages are sent
-        before the log's database transaction is committed, because that commit may block the event loop
-        (`Writer.commit_inline`)."""
+        """Carry out the core's effects until there are none. Messages are sent before log/ is committed, because that
+        commit may block the event loop (`Writer.commit_inline`)."""
         while True:
             while (effects := self.core.take_effects()) is not NOTHING:
                 self._carry_out(effects)
@@ -771,8 +743,7 @@ class Node:
         return True
 
     def note(self, name: str) -> None:
-        """Add a line with the text `name` to the peer's journal, the history of events that it keeps on disk. The line is
-        written together with the next write to the Raft log, and causes no write of its own."""
+        """Add the line `name` to the journal. It is written with the next write to log/, and causes none of its own."""
         self._note([JournalEvent(name, self.core.state.term, None)])
 
     def _note(self, events: Sequence[JournalEvent]) -> None:
@@ -800,8 +771,8 @@ class Node:
         self.wake()
 
     def _read_entries(self) -> None:
-        """Read old entries from the disk for one peer that is behind, and give them to the core. Each turn of the loop does
-        only one such read, because turns must be short."""
+        """Read old entries from the disk for one peer that is behind, and give them to the core. Only one, because turns
+        must be short."""
         wanted = self._entries_wanted.popleft()
         limits = self.limits
         try:
@@ -834,11 +805,7 @@ class Node:
         return done, log.last.index
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """Hand over the journal lines that are not written yet, followed by a new line with the text `name`. The node
-        forgets the returned lines, so the caller must write them to disk. Once the node is stopping, no lines are returned.
-
-        The journal is the history of events, such as starts and elections, that a peer keeps on disk.
-        """
+        """Take the journal's waiting lines, and a new one `name`. The caller must write them. A stopping node has none."""
         if self._stopping:  # the next start knows a clean stop by the last line
             return []
         self.note(name)
@@ -846,8 +813,7 @@ class Node:
 
     @property
     def snapshot_pin(self) -> int | None:
-        """Return the index after which the log must be kept for the peers that are getting a snapshot, or None if no
-        snapshot is being sent."""
+        """The index after which the log must be kept for the peers that are getting a snapshot. None if there are none."""
         return self.snapshots.pin
 
     def snapshot_ended(self, peer: PeerId, *, installed: bool) -> None:
@@ -878,8 +844,7 @@ class Node:
         return not self.is_leader()
 
     async def stop(self) -> None:
-        """Shut the node down cleanly: hand over the leadership, write the state machine's latest changes and the peer's
-        journal of events to disk, and answer every waiting request. Then `run` returns."""
+        """Shut down cleanly: hand over, flush, write the journal, and answer every waiting request. Then `run` returns."""
         await self.hand_over()
         self._gather_bytes = 0
         self._ring()

@@ -1,8 +1,7 @@
-"""This module connects the sending and the receiving of snapshots to one node.
+"""The link between a node and the snapshots that it sends and receives.
 
-A leader sends a *snapshot*, a copy of its whole state, to a peer that needs entries which are no longer in the log.
-`shardkv.raftlog.snapshot` does the transfer. This module chooses the sender for each transfer, and keeps the node's Raft
-core, state machine and journal in step with each stage of an installation.
+`shardkv.raftlog.snapshot` does the transfer. This module chooses the sender for each transfer, and keeps the node's core,
+state machine and journal in step with each stage of an installation.
 """
 
 from __future__ import annotations
@@ -22,8 +21,7 @@ from shardkv.store.engine import Writer
 
 
 class _Node(SendingNode, Protocol):
-    """This protocol lists the parts of a `Node`, the object that runs one Raft peer, that `NodeSnapshots` needs to receive
-    and install snapshots. The parts that are needed to send them are inherited from `SendingNode`."""
+    """What `NodeSnapshots` uses of its node, beyond what the senders do."""
 
     log: Writer
     _backlog: Backlog
@@ -35,9 +33,7 @@ class _Node(SendingNode, Protocol):
 
 
 class NodeSnapshots:
-    """This handles the snapshots that one Raft peer (`node`) sends and receives. It holds the objects that do the
-    transfers, one `SnapshotReceiver` and two `SnapshotSender`s, and passes incoming messages to them. The receiver calls
-    back into this object to reply to the leader and to install a snapshot in the node."""
+    """A node's `SnapshotReceiver` and its two `SnapshotSender`s. The receiver calls back here to reply and to install."""
 
     def __init__(self, node: _Node) -> None:
         self._node = node
@@ -47,8 +43,7 @@ class NodeSnapshots:
         self._to_voter, self._to_learner = self._senders = SnapshotSender(node), SnapshotSender(node)
 
     def on_message(self, envelope: Envelope) -> None:
-        """Handle an incoming message of a snapshot transfer. A chunk of a snapshot goes to the object that collects
-        snapshots for this peer. A reply to a chunk goes to the objects that send snapshots to other peers."""
+        """Pass a chunk to the receiver, or a reply to the senders."""
         if isinstance(envelope.message, SnapshotChunk):
             self.receiver.on_chunk(envelope)
             return
@@ -59,12 +54,11 @@ class NodeSnapshots:
     # --- sending -----------------------------------------------------------------------------------------------------
 
     def send_to(self, peer: PeerId, nursery: trio.Nursery) -> None:
-        """Start a task in `nursery` that sends a snapshot to `peer`. If that is not possible now, tell the Raft core, which
-        asks again when it next hears from the peer.
+        """Start a task in `nursery` that sends `peer` a snapshot, or tell the core that this is not possible now.
 
-        One snapshot to a voter and one to a learner (a member that does not vote yet) can be under way at the same time,
-        because a majority may need a voter, which must not wait for a learner. Cancelling the learner's snapshot instead
-        would not do: a voter that asks again and again would keep out the learner that is to replace it.
+        One snapshot to a voter and one to a learner can be under way at the same time, because a majority may need a voter,
+        which must not wait for a learner. Cancelling the learner's snapshot instead would not do: a voter that asks again
+        and again would keep out the learner that is to replace it.
         """
         core = self._node.core
         state = core.state
@@ -78,15 +72,13 @@ class NodeSnapshots:
 
     @property
     def pin(self) -> int | None:
-        """Return the index after which the log must be kept for the peers that are getting a snapshot, or None if no
-        snapshot is being sent."""
+        """The index after which the log must be kept for the peers that are getting a snapshot. None if there are none."""
         return min((sender.pin for sender in self._senders if sender.pin is not None), default=None)
 
     # --- what the receiver calls -------------------------------------------------------------------------------------
 
     def has(self, at: LogId) -> bool:
-        """Return whether a snapshot of position `at` is unnecessary, because this peer has not lost its state machine's
-        data, and knows all entries up to there to be committed."""
+        """Return whether this peer needs no snapshot of `at`: it has its state, and knows that index to be committed."""
         state = self._node.core.state
         return at.index <= state.commit and not state.needs_snapshot
 
@@ -100,12 +92,7 @@ class NodeSnapshots:
         after: bytes = b"",
         space: SnapshotSpace = SnapshotSpace.ENOUGH,
     ) -> None:
-        """Answer a chunk of a snapshot that the peer `to` has sent, in the present term.
-
-        `snapshot` identifies the transfer, as the chunk did. `wanted` is the number of the next chunk that this peer needs,
-        and `after` is the row after which that chunk must begin. `installed` says that the whole snapshot is installed and
-        durable. `space` says whether this peer's disk has room for the snapshot.
-        """
+        """Send the peer `to` a `SnapshotReply` with these fields, in the present term."""
         core = self._node.core
         core.acknowledge_snapshot(to, SnapshotReply(core.state.term, snapshot, wanted, installed, after, space))
         self._node._ring()
@@ -116,21 +103,19 @@ class NodeSnapshots:
         self._node.rsm.make_room(size_bytes)
 
     def drop_state(self) -> bool:
-        """Ask whether the state machine's present data can be deleted now, to make room for a snapshot. That needs all
-        committed entries to be applied. If the result is true, the caller must empty the state machine's database (state/)
-        and then call `state_dropped`."""
+        """Give up the state to make room for a snapshot, if that is possible now: all committed entries must be applied.
+        After True, the caller must empty state/ and then call `state_dropped`."""
         return not self._node._backlog.entries and self._node.core.drop_state()
 
     def state_dropped(self) -> None:
-        """Tell the node that the state machine's database (state/) was durably emptied to make room for a snapshot. The
-        node reads the database again, and notes the event in the peer's journal of events."""
+        """Reopen state/, which was durably emptied for a snapshot, and note that in the journal."""
         self._node.rsm.reopen()
         self._node.note("state dropped")
         self._node._ring()
 
     def refresh_view(self) -> None:
-        """Replace the long-lived read transaction through which the node reads the state machine's database with a fresh
-        one. LMDB cannot reuse freed pages while an older read transaction is open."""
+        """Renew the node's long-lived read transaction on state/. LMDB cannot reuse freed pages while an older one is
+        open."""
         if not self._node._stopping:
             self._node.rsm.overlay.refresh()
 
@@ -149,8 +134,7 @@ class NodeSnapshots:
         node._ring()
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """Hand over the journal lines that are not written yet, followed by a new line with the text `name`. The node
-        forgets the returned lines, so the caller must write them to disk.
+        """Take the journal's waiting lines, and a new one `name`. The caller must write them.
 
         The lines before the new one describe the snapshot that is being installed.
         """

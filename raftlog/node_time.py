@@ -1,10 +1,7 @@
-"""This module keeps the group's time for one node, and acts on the alarm of the node's state machine.
+"""The group's time at one node, and the alarm of its state machine.
 
-A state machine may not read a clock, so the leader writes the *group's time* into each entry. `shardkv.raftlog.group_clock`
-has the rules of that time, without I/O. This module connects them to the node's role, its Raft core and its disk.
-
-An *alarm* is a command that the state machine wants to have applied at a certain time, for example to delete expired keys.
-The leader proposes it when that time has come.
+`shardkv.raftlog.group_clock` has the rules of that time, without I/O. This module connects them to the node's role, its
+core and its disk.
 """
 
 from __future__ import annotations
@@ -32,8 +29,7 @@ TIME_CHECK_S = 0.25
 
 
 class _Node(Protocol):
-    """This protocol lists the parts of a `Node`, the object that runs one Raft peer, that `NodeTime` needs to keep and
-    store the group's clock and to propose commands that are due."""
+    """What `NodeTime` uses of its node."""
 
     core: RaftCore
     rsm: Rsm
@@ -47,15 +43,10 @@ class _Node(Protocol):
 
 
 class NodeTime:
-    """This keeps the group's time for one node: it tells the time, stores it on disk, and proposes the command that the
-    state machine wants to have applied at a certain time (its alarm).
-
-    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
-    """
+    """The part of a node that tells and stores the group's time, and proposes the alarm's command."""
 
     def __init__(self, node: _Node, save_step: DurableStep) -> None:
-        """Start this peer's copy of the group's clock, which the leader keeps for all peers, from the time that is stored
-        on disk. Let the Raft core of `node` read and set that clock.
+        """Start the group's clock from the stored time, and let the node's core read and set it.
 
         `save_step` labels the database commits that store the time, so that crash tests can stop the peer at them.
         """
@@ -68,18 +59,17 @@ class NodeTime:
         state.hear_time = lambda time_ms: clock.follow(time_ms, state.term)
         self.group_clock = clock
         self.alarm: Alarm | None = None
-        """If this peer leads, this is the command that the state machine wants applied next, with its time."""
+        """The state machine's next alarm, if this peer leads."""
         self._alarm_proposed = False
         self._leadership: Leader | None = None
-        """This is the leader role for which the group's clock was last started. Each new role starts the clock again."""
+        """The leader role for which the group's clock was last started. Each new role starts it again."""
         self.next_check = float("-inf")
-        """From this time on, on the node's clock, a turn of the node's loop must call `check_stored_time`."""
+        """From when on a turn must call `check_stored_time`, on the node's clock."""
 
     # --- the time ----------------------------------------------------------------------------------------------------
 
     def now_ms(self) -> int:
-        """Return the group's present time in ms since 1970. A leader decides this time. Any other peer returns its
-        estimate, or 0 if it has none."""
+        """Return the group's time. A leader decides it. Any other peer returns its estimate, or 0 if it has none."""
         state = self._node.core.state
         role = state.role
         if not isinstance(role, Leader):
@@ -91,8 +81,7 @@ class NodeTime:
         return self.group_clock.time_ms()
 
     def store(self, slack: Slack) -> None:
-        """Write the group's time (the clock that the leader keeps for all peers) to disk in a transaction of its own, so
-        that the peer can estimate it after a restart. This does not wait for the write.
+        """Store the group's time for a restart, in a transaction of its own. Do not wait for the write.
 
         `slack` says how old the stored time may be, and how far it may have drifted against the wall clock. Within those
         limits nothing is written.
@@ -102,16 +91,13 @@ class NodeTime:
             self._node.log.submit(job, lambda _: None, self._save_step)
 
     def note_save(self, now: float) -> None:
-        """Record that a write to the Raft log has ended at `now`, on the node's monotonic clock. Such a write also stores
-        the group's time if necessary, so the next check whether the stored time is outdated is postponed."""
+        """Postpone the next check, because a save has ended at `now`, and has stored the time if that was necessary."""
         self.next_check = now + TIME_CHECK_S
 
     def check_stored_time(self, now: float) -> None:
-        """Write the group's time (the clock that the leader keeps for all peers) to disk if the stored value is outdated.
-        The node calls this when `now`, the time of its monotonic clock, has reached `self.next_check`.
+        """Store the group's time if the stored one is outdated. The node calls this when `now` has reached `next_check`.
 
-        Writes to the Raft log store the time too. A separate transaction would delay those writes, so there is one only
-        when they have paused.
+        Saves store the time too. A separate transaction would delay them, so there is one only when they have paused.
         """
         node = self._node
         if node.log.busy_since is not None:
@@ -132,29 +118,20 @@ class NodeTime:
     # --- the state machine's alarm -----------------------------------------------------------------------------------
 
     def refresh_alarm(self) -> None:
-        """Ask the state machine which command it wants applied next, and when, and keep the answer in `self.alarm`. Call
-        this after entries were applied. Only a leader keeps an alarm."""
+        """Ask the state machine for its next alarm, after entries were applied. Only a leader keeps one."""
         node = self._node
         self.alarm = node.rsm.machine.alarm(node.rsm.overlay) if isinstance(node.core.state.role, Leader) else None
 
     def alarm_due(self) -> float:
-        """Return when the node must wake up to propose the alarm's command, on the node's monotonic clock. Return infinity
-        if there is no alarm, if it has been proposed already, or if this peer does not lead.
-
-        An alarm is a command that the state machine wants to have applied at a certain time, for example to delete expired
-        keys.
-        """
+        """Return when the alarm is due, on the node's clock. Return infinity if there is none, if it has been proposed
+        already, or if this peer does not lead."""
         if self.alarm is None or self._alarm_proposed or not self._node.is_leader():
             return float("inf")
         return self.group_clock.clock_at(self.alarm.time_ms)
 
     def propose_if_due(self, alarm: Alarm) -> None:
-        """Propose the alarm's command, if this peer leads and the alarm's time has come. If the command is then not
-        applied, it is proposed again after `ALARM_AGAIN_MS`.
-
-        An alarm is a command that the state machine wants to have applied at a certain time, for example to delete expired
-        keys.
-        """
+        """Propose the alarm's command if this peer leads and its time has come. If it is not applied, try again after
+        `ALARM_AGAIN_MS`."""
         if self._alarm_proposed or not self._node.is_leader() or self.now_ms() < alarm.time_ms:
             return
 

@@ -52,11 +52,11 @@ class _Read:
     early: bool = False
     value: Any = _UNREAD
     unconfirmed: bool = True
-    """Its heartbeat round is not confirmed yet."""
+    """Whether its heartbeat round is still under way."""
 
 
 def _is_large(result: Any) -> bool:
-    """Whether this is a reply [code, value, ...] with a long value."""
+    """Return whether this is a reply [code, value, ...] with a long value."""
     return type(result) is list and len(result) > 1 and type(result[1]) is bytes and len(result[1]) > EARLY_BYTES
 
 
@@ -130,18 +130,18 @@ class NodeReads:
         self._sweep_from = float("-inf")
 
     def __bool__(self) -> bool:
-        """Some reads wait for a turn."""
+        """Return whether some reads wait for a turn."""
         return bool(self._new or self._ready or self._asked or self.long.count)
 
     def add(
         self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None, *, early: bool
     ) -> None:
-        """A linearizable read: see `ReplicatedStateMachine.when_readable`."""
+        """Queue a linearizable read: see `ReplicatedStateMachine.when_readable`."""
         self._new.append(_Read(read, done, caller, early))
         self.waiting += early
 
     def add_ready(self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None) -> None:
-        """A read of this peer's present state. It needs no heartbeat round."""
+        """Queue a read of this peer's present state. It needs no heartbeat round."""
         self._add_answerable(_Read(read, done, caller, unconfirmed=False))
 
     def ask(self) -> None:
@@ -152,7 +152,7 @@ class NodeReads:
             self._asked.extend(read for read in asked if read.early and read.unconfirmed)
 
     def answer(self, done: ReadDone) -> None:
-        """A heartbeat round has ended: its reads are ready, or this peer does not lead."""
+        """Make the reads of an ended heartbeat round ready, or refuse them if this peer does not lead."""
         reads: list[_Read] = done.token
         for read in reads:
             read.unconfirmed = False
@@ -170,8 +170,11 @@ class NodeReads:
             self.long.append(read)
 
     def work(self, *, long: bool = True) -> None:
-        """Called at the end of each turn: answer some ready reads, and make some early ones. Turns that others begin
-        may follow each other closely. They are called without `long`, and leave the long reads to the node's own."""
+        """Answer some ready reads, and make some early ones, at the end of each turn.
+
+        Turns that other tasks begin may follow each other closely. They come without `long`, and leave the long reads to
+        the node's own turns.
+        """
         if not self:
             return
         asked, view = self._asked, self._node.rsm.view
@@ -192,7 +195,8 @@ class NodeReads:
                 self._made += 1
 
     def _answer_long(self, view: ReadTxn) -> None:
-        """A write needs several turns, and must not wait for a page of a scan before each of them."""
+        """Answer long reads, with pauses: a write needs several turns, and must not wait for a page of a scan before
+        each."""
         node = self._node
         began = node.clock()
         if len(self.long) > SWEEP_READS and began >= self._sweep_from:
@@ -227,7 +231,7 @@ class NodeReads:
         read.value = _UNREAD
 
     def _again(self, read: _Read) -> None:
-        """The caller can receive the answer now. Meanwhile this peer may have deleted its state."""
+        """Queue a postponed read whose caller can receive it now, or refuse it if this peer has deleted its state since."""
         if self._node.core.state.needs_snapshot:
             read.done(NotLeader(self._node.leader()))
             return

@@ -74,7 +74,7 @@ FORKED = "forked"
 
 
 def go_back(state: CoreState) -> None:
-    """There is proof: stop voting and counting."""
+    """Act on proof that this peer went back in time: stop voting and counting, unless every majority needs it."""
     if state.went_back:
         return
     state.times_gone_back += 1
@@ -86,7 +86,8 @@ def go_back(state: CoreState) -> None:
 
 
 def _is_needed(state: CoreState) -> bool:
-    """The group has no majority without this peer. Its own membership is as old as its disk, so the leader's word counts."""
+    """Return whether the group has no majority without this peer. Its own membership is as old as its disk, so the leader's
+    word counts."""
     role, members = state.role, state.membership
     if isinstance(role, Follower) and role.needed is not None:
         return role.needed
@@ -94,7 +95,7 @@ def _is_needed(state: CoreState) -> bool:
 
 
 def on_lacking(state: CoreState, acknowledged: LogId) -> None:
-    """The log does not have a position that this peer has acknowledged."""
+    """Go back if that is proved by the lack of `acknowledged`, a position that this peer has acknowledged."""
     if state.mode is Mode.VOTER:
         go_back(state)
     elif acknowledged > max(state.highest, state.recover_to):
@@ -110,7 +111,7 @@ def report(state: CoreState, leader: PeerId, context: int) -> None:
 
 
 def on_release(state: CoreState, at: LogId) -> None:
-    """The log has `at`, which is committed. `RaftCore._maybe_recovered` does the rest."""
+    """Recover up to `at`, which is committed and in the log. `RaftCore._maybe_recovered` does the rest."""
     state.recover_to = max(at, state.highest)
     state.durability.hard_changed()
 
@@ -119,7 +120,7 @@ def on_release(state: CoreState, at: LogId) -> None:
 
 
 def on_refusal(state: CoreState, leader: Leader, sender: PeerId, message: AppendReply) -> None:
-    """A refusal may be a report, or the answer to a check."""
+    """Begin to fill a peer again if its refusal is a report, or the answer to a check."""
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -147,7 +148,7 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
 
 
 def _check(state: CoreState, leader: Leader, progress: Progress) -> AppendEntries:
-    """A check has a context of its own, so that no other refusal is taken for its answer."""
+    """Return the check for this peer. It has a context of its own, so that no other refusal is taken for its answer."""
     if progress.check is None or progress.check.prev != progress.acknowledged:
         context = leadership.new_context(leader, state.now)
         leadership.new_context(leader, state.now)  # for the appends that follow
@@ -159,7 +160,7 @@ def _check(state: CoreState, leader: Leader, progress: Progress) -> AppendEntrie
 
 
 def is_from_the_future(state: CoreState, leader: Leader, reply: AppendReply | HeartbeatReply | SnapshotReply) -> bool:
-    """The reply is to a message that this leader has not sent, as far as it remembers."""
+    """Return whether the reply is to a message that this leader has not sent, as far as it remembers."""
     last = state.log.last.index
     if isinstance(reply, SnapshotReply):
         return reply.installed and reply.snapshot[1].index > last
@@ -173,7 +174,7 @@ def is_from_the_future(state: CoreState, leader: Leader, reply: AppendReply | He
 
 
 def resign(state: CoreState, now: float) -> None:
-    """This leader went back. Other peers may have other entries at the positions of its uncommitted ones."""
+    """Leave the term of a leader that went back, and drop its uncommitted entries: others may have different ones there."""
     state.enter_term(state.term + 1, now)
     if state.commit < state.log.last.index:
         state.truncate(state.commit + 1)
@@ -184,7 +185,7 @@ def resign(state: CoreState, now: float) -> None:
 
 
 def contradicts(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], now: float) -> bool:
-    """Whether these entries differ from ours in a way that Raft rules out. Then they must be neither taken nor
+    """Return whether these entries differ from ours in a way that Raft rules out. Then they must be neither taken nor
     acknowledged."""
     for entry in entries:
         index = entry.id.index
@@ -203,12 +204,12 @@ def contradicts(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], no
 
 
 def lacks_committed(state: CoreState, leader: PeerId, at: LogId) -> None:
-    """The leader has another entry where this peer has committed `at`."""
+    """Record a fork: the leader has another entry where this peer has committed `at`."""
     _fork(state, f"peer {leader} leads without the committed entry {at.term}:{at.index}")
 
 
 def on_second_leader(state: CoreState, other: PeerId, now: float) -> None:
-    """Another peer leads in this leader's term. End the term."""
+    """Record a fork and end the term, because another peer leads in it too."""
     _fork(state, f"peers {state.me} and {other} both led term {state.term}")
     state.enter_term(state.term + 1, now)
 

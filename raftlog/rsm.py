@@ -1,4 +1,4 @@
-"""This module has the replicated state machine: it applies committed entries to a peer's state, and then shortens the log.
+"""The replicated state machine: it applies committed entries to a peer's state, and then shortens the log.
 
 `Rsm` applies committed entries in order and replies to the clients that wait for them. The effects of an entry stay
 in memory at first (`shardkv.store.overlay`). They are written to state/ later, many at a time. A client does not wait
@@ -76,13 +76,12 @@ BACKGROUND_ROWS = 1024
 """One step of the state machine's background work, such as deleting garbage, changes at most this many rows."""
 
 BAD_ENTRY = dumps([255, "undecodable entry"])
-"""This is the reply to an entry that cannot be decoded. No version of this program proposes such an entry."""
+"""The reply to an entry that cannot be decoded. No version of this program proposes such an entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
-    """This holds the operations of one entry that this peer has proposed in `term`, and for each the callback that waits
-    for its outcome."""
+    """The operations of an entry that this peer has proposed in `term`, each with the callback for its outcome."""
 
     term: int
     operations: Sequence[Operation]
@@ -105,8 +104,7 @@ def _repeat_key(operation: Operation) -> tuple[str, bytes]:
 
 
 class Repeats:
-    """This lets a client's retry of an operation wait for the copy that is already under way, instead of adding it to the
-    log again.
+    """The operations under way, for which a client's retry can wait instead of being added to the log again.
 
     Otherwise a group whose replies come after its clients' timeouts would stay that slow for ever. It is used only for
     operations with a session, and for idempotent ones. Other operations are never joined, because two equal ones are two
@@ -148,8 +146,8 @@ class Repeats:
 
 
 class Rsm:
-    """This runs a peer's replicated state machine: it applies committed entries, tells waiting clients the results, and
-    writes the resulting changes to the state machine's database (state/). All calls come from the event loop's thread."""
+    """A peer's replicated state machine. It applies committed entries, answers the waiting clients, and flushes the
+    effects. All calls come from the event loop's thread."""
 
     def __init__(self, machine: StateMachine, writer: Writer, *, sessions_max: int = SESSIONS_MAX) -> None:
         """Open the state of `machine` in the database of `writer`. `sessions_max` limits the number of client sessions; it
@@ -160,22 +158,19 @@ class Rsm:
         self.waiters: dict[int, Waiter] = {}
         self.repeats = Repeats()
         self.flushing: LogId | None = None
-        """While effects are being written to state/ (a flush), this is the log position that the write will make durable.
-        Otherwise it is None."""
+        """The position that the running flush will make durable. None if there is no flush."""
         self.background_due = True
-        """This is true if the state machine may have background work to do, such as deleting garbage."""
+        """Whether the state machine may have background work, such as deleting garbage."""
         self.on_state_hash: Callable[[LogId, bytes], None] | None = None
-        """If set, this is called with a log position and the state's hash there, at the positions where peers compare their
-        states (see `shardkv.raftlog.integrity`)."""
+        """Called with the position and the state's hash wherever peers compare them (`shardkv.raftlog.integrity`)."""
         self.on_applied: Callable[[], None] | None = None
-        """If set, this is called after each entry. A test's audit of a restart waits with it for the end of the replay."""
+        """Called after each entry. A test's audit of a restart waits with it for the end of the replay."""
         self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
-        """If set, this hook can keep a record of each write of effects to state/ (a flush). It is called inside the flush's
-        transaction, on the writer's thread. It gets the state before the flush, the entries applied since, their effects,
-        and the function that writes these, which it must call."""
+        """A hook that keeps a record of each flush, called inside its transaction on the writer's thread. It gets the state
+        before the flush, the entries applied since, their effects, and the function that writes these, which it must
+        call."""
         self.make_room: Callable[[int], None] = lambda size_bytes: None
-        """This hook is called with the size of a snapshot that the leader offers. It deletes the records of earlier flushes
-        if the disk cannot hold both."""
+        """Called with the size of an offered snapshot. It deletes the records of flushes if the disk cannot hold both."""
         self._open()
 
     def _open(self) -> None:
@@ -192,8 +187,7 @@ class Rsm:
 
     @property
     def view(self) -> ReadTxn:
-        """Return a read-only view of the state machine's data, including the changes of applied entries that are not yet
-        written to disk."""
+        """A read-only view of the state, including the effects that are not flushed yet."""
         return self._settled()
 
     def _settled(self) -> Overlay:
@@ -259,8 +253,7 @@ class Rsm:
         return [self._sessions.apply(operation, at) for operation in operations]
 
     def fail_waiters(self, first: int, why: str) -> None:
-        """Give the outcome `Unknown`, with the reason `why`, to every operation that this peer has proposed at the log
-        index `first` or later and that still waits for its result. Such an operation may or may not take effect."""
+        """Give the outcome `Unknown(why)` to every operation that waits at the index `first` or later."""
         for index in sorted(i for i in self.waiters if i >= first):
             for done in self.waiters.pop(index).done:
                 done(Unknown(why))
@@ -269,8 +262,7 @@ class Rsm:
 
     @property
     def pending(self) -> bool:
-        """Return whether the changes of applied entries wait in memory to be written to the state machine's database
-        (state/), while no such write (flush) is under way."""
+        """Whether applied entries wait for a flush, and none is under way."""
         return self.applied != self.flushed and self.flushing is None
 
     def background_step(self) -> bool:
@@ -280,9 +272,10 @@ class Rsm:
         return self.background_due
 
     def flush(self, on_done: Callable[[], Any]) -> bool:
-        """Start to write the changes that applied entries have made in memory to the state machine's database (state/), in
-        one transaction with the position of the last applied entry. `on_done` is called when that is durable. Return False
-        if there is nothing to write or such a write is already under way."""
+        """Start a flush, which also stores the last applied position, and call `on_done` when it is durable.
+
+        Return False if there is nothing to write, or if a flush is under way.
+        """
         if self.flushing is not None or (self.applied == self.flushed and not self.overlay.size_bytes):
             return False
         write = self._settled().freeze()
@@ -319,8 +312,8 @@ class Rsm:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def reopen(self) -> None:
-        """Read the state machine's database (state/) again after a snapshot has replaced it. Changes that were only in
-        memory are dropped, and clients that wait for entries within the snapshot are told that the outcome is unknown."""
+        """Read state/ again after a snapshot has replaced it. Unflushed effects are dropped, and clients that wait for
+        entries within the snapshot are told that the outcome is unknown."""
         self._settled().close()
         if (hooks := hooks_of(self.machine)) is not None:
             hooks._state_replaced()
@@ -338,13 +331,11 @@ class Rsm:
 
 
 BACKLOG_BYTES, BACKLOG_S = 8 << 20, 1.0
-"""The backlog of committed entries that are not applied yet counts as long if it has more bytes than the first number, or
-has not been empty for more seconds than the second."""
+"""A backlog is long if it has more bytes than this, or has not been empty for more seconds."""
 
 
 class _Node(Protocol):
-    """This protocol lists the parts of a `Node`, the object that runs one Raft peer, that are needed to apply committed
-    entries (`Backlog`) and to store their changes and compact the log (`Maintenance`)."""
+    """What `Backlog` and `Maintenance` use of their node."""
 
     core: RaftCore
     rsm: Rsm
@@ -363,31 +354,27 @@ class _Node(Protocol):
 
 
 class Backlog:
-    """This queue holds the committed entries that a node has not applied yet, and applies as many in each turn of the
-    node's loop as there is time for. An entry is always applied as a whole."""
+    """The committed entries that are not applied yet. Each turn applies as many whole entries as it has time for."""
 
     def __init__(self, node: _Node) -> None:
         self._node = node
         self.entries: deque[Entry] = deque()
         self._since = 0.0
-        """This is the time at which the queue of entries was last empty."""
+        """When the queue was last empty."""
         self._until: float | None = None
-        """The present turn of the node's loop stops applying entries at this time. It is None until the turn has begun its
-        first entry."""
+        """When the present turn stops applying entries. None until it has begun its first one."""
 
     def begin_turn(self) -> None:
-        """Give the backlog a fresh allowance of time for applying entries, at the beginning of a turn of the node's loop."""
+        """Renew the allowance of time for applying entries."""
         self._until = None
 
     def is_full(self) -> bool:
-        """Return whether the changes that applied entries have made, and that are not yet written to disk, take more memory
-        than the node's limit `pending_bytes` allows."""
+        """Return whether the unflushed effects take more memory than `pending_bytes`."""
         return self._node.rsm.overlay.size_bytes > self._node.limits.pending_bytes
 
     @property
     def has_work(self) -> bool:
-        """Return whether a committed entry can be applied now. One must be waiting. It cannot be applied while the changes
-        of earlier entries fill the memory allowed for them and are still being written to disk."""
+        """Whether an entry can be applied now: one is waiting, and it need not wait for a running flush to free memory."""
         return bool(self.entries) and not (self._node.rsm.flushing is not None and self.is_full())
 
     def add(self, committed: Sequence[Entry]) -> None:
@@ -409,7 +396,7 @@ class Backlog:
         return size > BACKLOG_BYTES or node.clock() - self._since > BACKLOG_S
 
     def apply_some(self) -> bool:
-        """Apply as many waiting entries as this turn of the node's loop has time for. Return True if any was applied."""
+        """Apply as many waiting entries as this turn has time for. Return True if any was applied."""
         node, before = self._node, len(self.entries)
         while self.has_work and (self._until is None or node.clock() < self._until):
             if self._until is None:
@@ -425,8 +412,7 @@ BACKGROUND_S = 0.05
 
 
 class _KeptRange(NamedTuple):
-    """This describes the compacted entries with the indexes `first` to `last`, which are no longer in memory but stay on
-    disk for peers that are behind."""
+    """The compacted entries `first` to `last`, which stay on disk for peers that are behind."""
 
     first: int
     last: int
@@ -434,9 +420,7 @@ class _KeptRange(NamedTuple):
 
 
 class Maintenance:
-    """This does a node's slow work on the disk. It decides when the changes that applied entries have made in memory are
-    written to the state machine's database (state/), which is called a flush. Then it compacts the log, but never beyond
-    the last flushed entry.
+    """A node's slow work on the disk: it decides when to flush, and compacts the log, never beyond the last flushed entry.
 
     The attribute `before_compaction` is a hook, called as `before_compaction(index, go)` before each compaction. `index` is
     that of the last flushed entry, and the hook must call `go()` to let the compaction start.
@@ -446,16 +430,14 @@ class Maintenance:
         self._node = node
         self.before_compaction: Callable[[int, Callable[[], Any]], Any] = lambda applied, go: go()
         self.compacting = False
-        """This is true while a compaction of the log is being written."""
+        """Whether a compaction is being written."""
         self.due: float | None = None
-        """The next write of effects to state/ must begin by this time, on the node's clock. It is None if there is nothing
-        to write."""
+        """When the next flush must begin, on the node's clock. None if there is nothing to write."""
         self._flush_began = 0.0
         self._first = self._find_first_stored()
         """The log on disk has no entry below this index."""
         self._kept: deque[_KeptRange] = deque()
-        """These are the ranges of compacted entries that are still on the disk, oldest first. Each range left memory in one
-        compaction."""
+        """The compacted entries that are still on disk, oldest first: one range for each compaction."""
 
     def _find_first_stored(self) -> int:
         """Return the index of the first log entry on the disk. That may be an entry that is already compacted, which an
@@ -469,14 +451,12 @@ class Maintenance:
         return int.from_bytes(first_row[0], "big") if first_row else self._node.core.state.log.base.index + 1
 
     def flushing_s(self) -> float:
-        """Return for how many seconds the present flush has been running, or 0 if there is none. A flush writes the changes
-        of applied entries from memory to the state machine's database."""
+        """Return for how many seconds the present flush has been running, or 0 if there is none."""
         return 0.0 if self._node.rsm.flushing is None else self._node.clock() - self._flush_began
 
     def work(self) -> None:
-        """Write the changes of applied entries from memory to the state machine's database (state/) if enough of them, or
-        enough time, has accumulated, and delete old log entries that no peer needs. The node calls this at the end of each
-        turn of its loop."""
+        """Flush if enough effects or time have accumulated, and delete old entries that no peer needs. Each turn ends
+        here."""
         node, rsm, limits = self._node, self._node.rsm, self._node.limits
         # Entries at or below the base are on the disk only for peers that were behind.
         if self._first <= node.core.state.log.base.index and not self.compacting:
@@ -497,8 +477,7 @@ class Maintenance:
             self.due = now + (BACKGROUND_S if rsm.background_due else limits.flush_idle_s)
 
     def _flush(self, on_done: Callable[[], Any] = lambda: None) -> bool:
-        """Start to write the changes of applied entries from memory to the state machine's database (state/). When that is
-        done, compact the log and call `on_done`. Return whether the write has started."""
+        """Start a flush, and return whether it has started. When it is done, compact the log and call `on_done`."""
         state = self._node.core.state
         if state.installing is not None or state.needs_snapshot or self._node.failure is not None:
             return False
@@ -513,8 +492,7 @@ class Maintenance:
         return started
 
     async def all_flushed(self) -> None:
-        """Wait until the changes of all entries that are applied now are durable in the state machine's database
-        (state/)."""
+        """Wait until all entries that are applied now are flushed."""
         rsm = self._node.rsm
         wanted = rsm.applied.index
         while rsm.flushed.index < wanted:
@@ -527,8 +505,7 @@ class Maintenance:
     # --- the log -------------------------------------------------------------------------------------------------
 
     def compact(self) -> None:
-        """Start a compaction if the log is longer than its limit. Only entries whose changes are durable in the state
-        machine's database (state/) are removed."""
+        """Start a compaction if the log is longer than its limit. Only flushed entries are removed."""
         node, limits = self._node, self._node.limits
         log = node.core.state.log
         if self.compacting or log.bytes <= limits.log_bytes or node.core.state.installing is not None:
@@ -599,8 +576,7 @@ class Maintenance:
         node.log.submit(job, compacted, COMPACT)
 
     def _journal_of_compaction(self, index: int) -> list[JournalRecord]:
-        """Return the lines to add to the peer's journal (its history of events) in the transaction that compacts the log up
-        to `index`: the lines that are not written yet, and then one about this compaction.
+        """Return the journal lines that a compaction up to `index` writes: the waiting ones, and then its own.
 
         If the peer's term or vote is not durable yet, the unwritten lines might mention it too early. The result is then
         empty, and all lines are written later, with the term and vote.

@@ -145,7 +145,7 @@ class Session:
         return apart
 
     def long_replies(self) -> list[tuple[int, int]]:
-        """The number and the length of each reply that has a row of its own."""
+        """Return the number and the length of each reply that has a row of its own."""
         return [(seq, reply) for seq, reply in self.replies if isinstance(reply, int) and reply != GONE]
 
 
@@ -163,7 +163,7 @@ class BadSession(ValueError):
 
 
 def encode_session(session: Session) -> bytes:
-    """The payload of a session's row."""
+    """Return the payload of a session's row."""
     payload = _HEAD.pack(session.last_tick, session.horizon, session.acked_below)
     for seq, reply in session.replies:
         payload += _REPLY.pack(seq, reply | _APART) if isinstance(reply, int) else _REPLY.pack(seq, len(reply)) + reply
@@ -171,7 +171,7 @@ def encode_session(session: Session) -> bytes:
 
 
 def decode_session(payload: bytes) -> Session:
-    """Raises `BadSession`. In our own tables this means a corrupt record, in a request it means a bad request."""
+    """Decode a session's row. Raises `BadSession`: a corrupt record in our own tables, and otherwise a bad request."""
     try:
         last_tick, horizon, acked_below = _HEAD.unpack_from(payload)
         replies: list[tuple[int, bytes | int]] = []
@@ -196,7 +196,7 @@ def _hash(name: bytes, payload: bytes) -> int:
 
 
 def counters(txn: ReadTxn, scope: bytes) -> Counters:
-    """The scope's record; all zeros for a new scope."""
+    """Read the scope's record; all zeros for a new scope."""
     payload = txn.get(SESSIONS, scope)
     if payload is None:
         return Counters()
@@ -234,7 +234,7 @@ class _Row:
 
 
 class Sessions:
-    """Applies operations, each only once if it has a session.
+    """The layer that applies operations, each only once if it has a session.
 
     Sessions, the counters of scopes and the machine's own data may change again and again, so they are kept in
     memory. `settle` writes them. Call it before anybody else reads the tables, and before a commit. `sessions_max`
@@ -255,7 +255,7 @@ class Sessions:
         self._long_bytes: dict[bytes, int] = {}
         """The bytes of the long replies of some scopes. They are counted when they are first needed."""
         self._read_bytes = self._written_bytes = 0
-        """Of the rows that came into `_changed`, and into `_known`."""
+        """The bytes of the rows that came into `_changed`, and into `_known`."""
 
     def apply(self, op: Operation, at: AppliedAt) -> bytes:
         """Apply one operation of the entry at `at`, and return the encoded reply."""
@@ -312,7 +312,8 @@ class Sessions:
             self._long_bytes[scope] += size_bytes
 
     def _limit_long_replies(self, scope: bytes, counted: Counters) -> None:
-        """Rule 6. What it does depends only on the tables, not on whether the bytes were counted before."""
+        """Drop long replies by rule 6. The result depends only on the tables, not on whether the bytes were counted
+        before."""
         if self._long_bytes.get(scope, LONG_BYTES_MAX + 1) <= LONG_BYTES_MAX:
             return
         self._write_sessions()
@@ -340,7 +341,7 @@ class Sessions:
         return row
 
     def _begin(self, scope: bytes, key: bytes, counted: Counters) -> _Row:
-        """A new session. If there are too many, the least recently used one is removed."""
+        """Begin a new session. If there are too many, the least recently used one is removed."""
         # Sessions that are evicted now belong to other clients, so the horizon before this is right for this one.
         row = _Row(Session(0, counted.horizon, 0, []))
         if counted.sessions >= self._sessions_max:
@@ -387,7 +388,7 @@ def apply_operation(
 
 
 def judge(found: Counters, session: Session | None, op: Operation) -> Replay | SessionRefusal | None:
-    """What to do with `op`: repeat a reply, refuse it, or apply it (None). A pure function of the scope's counters
+    """Decide what to do with `op`: repeat a reply, refuse it, or apply it (None). A pure function of the scope's counters
     and the client's session."""
     acked_below = op.acked_below
     horizon = found.horizon
@@ -408,7 +409,7 @@ def judge(found: Counters, session: Session | None, op: Operation) -> Replay | S
 
 
 def lookup(txn: ReadTxn, scope: bytes, op: Operation) -> Replay | SessionRefusal | None:
-    """What would happen to `op` in `scope` now: see `judge`. Changes nothing."""
+    """Return what would happen to `op` in `scope` now: see `judge`. Changes nothing."""
     key = scope + u64(op.client)
     payload = txn.get(SESSIONS, key)
     found = judge(counters(txn, scope), None if payload is None else _own(key, payload), op)
@@ -439,8 +440,8 @@ def _drop_reply(txn: WriteTxn, key: bytes, seq: int, counted: Counters) -> int:
 
 
 def _long_replies(txn: ReadTxn, scope: bytes) -> Iterator[tuple[int, bytes, int, int]]:
-    """Of each long reply in a scope: the last tick and the key of its session, its number, and its length. The replies
-    themselves are not read."""
+    """Yield, for each long reply in a scope, the last tick and the key of its session, its number, and its length. The
+    replies themselves are not read."""
     for name, _ in txn.scan(ORDER, scope, prefix_stop(scope)):
         key = scope + name[-_CLIENT_BYTES:]
         session = _own(key, txn.get(SESSIONS, key) or b"")
@@ -486,7 +487,7 @@ def _own(key: bytes, payload: bytes) -> Session:
 
 
 def export_sessions(txn: ReadTxn, scope: bytes, after: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-    """The rows of the sessions after `after`, in order: (client as 8 bytes, payload), and the long replies of each
+    """Yield the rows of the sessions after `after`, in order: (client as 8 bytes, payload), and the long replies of each
     client: (client and number as 16 bytes, reply). The scope must not change meanwhile."""
     start = scope + (after + b"\0" if after is not None else b"\0" * 8)
     for key, payload in txn.scan(SESSIONS, start, prefix_stop(scope)):
@@ -494,7 +495,7 @@ def export_sessions(txn: ReadTxn, scope: bytes, after: bytes | None = None) -> I
 
 
 def last_session(txn: ReadTxn, scope: bytes) -> bytes | None:
-    """The name of the last row that `export_sessions` would return; None if there is no session."""
+    """Return the name of the last row that `export_sessions` would return; None if there is no session."""
     found = txn.last(SESSIONS, scope + b"\0" * 8, prefix_stop(scope))
     return None if found is None else found[0][len(scope) :]
 

@@ -76,8 +76,8 @@ CHUNK_BYTES = 256 << 10
 
 
 class SnapshotReader:
-    """Reads the state in chunks. `txn` is an open read transaction on state/, and `incarnation` identifies this
-    peer's disk. The caller closes the transaction."""
+    """A reader of the state in chunks. `txn` is an open read transaction on state/, which the caller closes. `incarnation`
+    is this peer's."""
 
     def __init__(self, txn: NumberedReadTxn, tables: Sequence[str], incarnation: int) -> None:
         self.tables = tables
@@ -89,8 +89,8 @@ class SnapshotReader:
         self._view = SlotReadTxn(txn, {t: f"{t}@{slot}" for t in tables})
 
     def chunk(self, after: bytes = b"") -> tuple[bytes, bytes | None]:
-        """The chunk after the row `after`, and the `after` of the next chunk; None if this is the last one. `after` is the
-        `row_name` of the previous chunk's last row; empty for the first chunk."""
+        """Return the chunk after the row `after`, and the `after` of the next chunk; None if this is the last one. `after`
+        is the `row_name` of the previous chunk's last row; empty for the first chunk."""
         table_at, start = (after[0], after[1:] + b"\0") if after else (0, b"")
         rows: list[bytes] = []
         size, end = 0, (b"", b"")
@@ -114,12 +114,12 @@ _bytes_head = lru_cache(maxsize=4096)(partial(head, 2))
 
 
 def row_name(tables: Sequence[str], table: str, key: bytes) -> bytes:
-    """The name of a row in `SnapshotReply.after`: one byte for the table, then the key."""
+    """Return the name of a row in `SnapshotReply.after`: one byte for the table, then the key."""
     return bytes([tables.index(table)]) + key
 
 
 def unpack_chunk(data: bytes, tables: Sequence[str]) -> tuple[bytes, int, list[tuple[str, bytes, bytes]]]:
-    """The state's hash, the group's time and the rows of a chunk. Raises `CodecError`."""
+    """Decode the state's hash, the group's time and the rows of a chunk. Raises `CodecError`."""
     state_hash, time_ms, rows = array(loads(data), 3)
     if type(state_hash) is not bytes or type(time_ms) is not int:
         raise CodecError(f"not the head of a chunk: {state_hash!r:.60}, {time_ms!r:.60}")
@@ -161,8 +161,8 @@ class SnapshotHost(Protocol):
     """What a `SnapshotReceiver` needs of its node."""
 
     def has(self, at: LogId) -> bool:
-        """The log has everything up to `at`, and it is committed: the snapshot is not needed. The reply that says so
-        waits until these entries are durable."""
+        """Return whether the log has everything up to `at`, and it is committed: the snapshot is not needed. The reply that
+        says so waits until these entries are durable."""
         ...
 
     def reply(
@@ -187,7 +187,7 @@ class SnapshotHost(Protocol):
         ...
 
     def state_dropped(self) -> None:
-        """state/ is empty, and this is durable."""
+        """Go on after state/ was durably emptied."""
         ...
 
     def begin_install(self, at: LogId) -> bool:
@@ -199,7 +199,7 @@ class SnapshotHost(Protocol):
         ...
 
     def finish_install(self, at: LogId, membership: Membership) -> None:
-        """The steps 0 to 2 of the installation are durable."""
+        """Go on from the snapshot, after the steps 0 to 2 of its installation have become durable."""
         ...
 
     def refresh_view(self) -> None:
@@ -232,7 +232,7 @@ RETRY_S = 60.0
 
 
 class SnapshotReceiver:
-    """Receives snapshots for one peer, and installs them."""
+    """The part of a peer that receives snapshots and installs them."""
 
     def __init__(
         self, host: SnapshotHost, machine: StateMachine, log: Writer, state: Writer, reserve_bytes: Callable[[], int]
@@ -304,7 +304,7 @@ class SnapshotReceiver:
         self._commit = Window(STAGE_BYTES, least=0)
 
     def _slots(self) -> tuple[SlotEngine, SlotEngine]:
-        """The live slot and the other one."""
+        """Return the live slot and the other one."""
         with self.state.engine.read() as txn:
             live = read_slot(txn)
         tables = self.machine.tables
@@ -313,7 +313,7 @@ class SnapshotReceiver:
     # --- space ---------------------------------------------------------------------------------------------------
 
     def _space_for(self, size_bytes: int) -> SnapshotSpace:
-        """Whether there is space for a snapshot of this size."""
+        """Return whether there is space for a snapshot of this size."""
         live, spare = self._slots()
         needed = size_bytes + self._margin_bytes + self._spare_bytes(size_bytes)
         free = self.state.engine.info().writable_bytes + spare.size_bytes(self.machine.tables)
@@ -326,7 +326,7 @@ class SnapshotReceiver:
         )
 
     def _spare_bytes(self, size_bytes: int) -> int:
-        """How much must stay free after a snapshot of this size."""
+        """Return how much must stay free after a snapshot of this size."""
         return min(self._reserve_bytes(), size_bytes // 4 + SPARE_BYTES)
 
     def _no_room(self, sender: int, chunk: SnapshotChunk, space: SnapshotSpace) -> None:
@@ -486,7 +486,7 @@ class _ReadAhead:
         self._chunks: dict[bytes, tuple[bytes, bytes | None]] = {}
 
     def take(self, after: bytes) -> tuple[bytes, bytes | None]:
-        """This chunk. Earlier ones are forgotten."""
+        """Return the chunk after the row `after`, and forget the earlier ones."""
         if after not in self._chunks:
             self._chunks = {after: self._reader.chunk(after)}
         while (first := next(iter(self._chunks))) != after:
@@ -494,7 +494,7 @@ class _ReadAhead:
         return self._chunks[after]
 
     def has_room(self, max_bytes: int) -> bool:
-        """Whether the state has a further chunk, and fewer than `max_bytes` are read ahead."""
+        """Return whether the state has a further chunk, and fewer than `max_bytes` are read ahead."""
         chunks = list(self._chunks.values())
         return chunks[-1][1] is not None and sum(len(data) for data, _ in chunks[1:]) < max_bytes
 
@@ -521,7 +521,7 @@ class SendingNode(Protocol):
 
 
 class SnapshotSender:
-    """Sends snapshots from one node."""
+    """The part of a node that sends snapshots, one at a time."""
 
     def __init__(self, node: SendingNode) -> None:
         self.peer: PeerId | None = None
@@ -537,11 +537,11 @@ class SnapshotSender:
         """Peers that have no space for a snapshot, and when to try again."""
 
     def waits(self, peer: PeerId) -> bool:
-        """The peer said a short time ago that it has no space."""
+        """Return whether the peer said a short time ago that it has no space."""
         return trio.current_time() < self._waits.get(peer, 0.0)
 
     def on_reply(self, sender: PeerId, reply: SnapshotReply) -> None:
-        """A reply has come. Replies about another snapshot are ignored."""
+        """Pass a reply to the running transfer. Replies about another snapshot are ignored."""
         if sender == self.peer and reply.snapshot == self._name:
             if self._reply is None or not self._reply.installed:
                 self._reply = reply
@@ -641,8 +641,8 @@ class SnapshotSender:
         await self._moved.wait()
 
     def _takes_room(self, used_bytes: int) -> bool:
-        """state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot grow much
-        further."""
+        """Return whether state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot grow
+        much further."""
         info = self._node.rsm.writer.engine.info()
         growth = min(info.map_size_bytes - info.used_bytes, info.disk_free_bytes)
         return info.used_bytes > used_bytes and growth < self._node.limits.snapshot_reserve_bytes

@@ -15,9 +15,12 @@ REPAIRS_MAX = 10
 
 
 class StartFacts(NamedTuple):
-    """`clean`: the run before had stopped in good order. The start applies `replayed` entries to the state at the index
-    `snapshot`, which is None if it must wait for a leader's. Its log ends at `last`. A controller then has the
-    configuration `configuration_num`, and maybe the `unfinished_change`; `problem` says why those are not known."""
+    """What one start has found.
+
+    `clean` says that the run before had stopped in good order. The start applies `replayed` entries to the state at the
+    index `snapshot`, which is None if it must wait for a leader's. Its log ends at `last`. A controller then has the
+    configuration `configuration_num`, and maybe the `unfinished_change`; `problem` says why those are not known.
+    """
 
     clean: bool
     snapshot: int | None
@@ -29,14 +32,14 @@ class StartFacts(NamedTuple):
     problem: str = ""
 
     def name(self) -> str:
-        """That of its line."""
+        """Return the name of the journal line with these facts."""
         notes = [f"{note:.200}" for note in self.repaired[:REPAIRS_MAX]]
         notes += [f"{more} more"] if (more := len(self.repaired[REPAIRS_MAX:])) else []
         return FACTS + json.dumps(self._asdict() | {"repaired": notes}, separators=(",", ":"))
 
 
 def facts_in(name: str) -> StartFacts | None:
-    """The inverse of `StartFacts.name`, without the fields of later releases. None for any other line."""
+    """Decode the result of `StartFacts.name`, without the fields of later releases. Return None for any other line."""
     with suppress(ValueError, TypeError, KeyError, RecursionError):
         fields = json.loads(name.removeprefix(FACTS))
         facts = StartFacts(*(fields[key] for key in StartFacts._fields))

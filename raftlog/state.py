@@ -33,8 +33,8 @@ INFINITY = float("inf")
 
 @dataclass(slots=True)
 class Follower:
-    """`leader` is the leader of this term, if it is known. `match` is how far this log was compared with the
-    leader's."""
+    """The role of a follower. `leader` leads this term, if it is known. This log was compared with the leader's up to
+    `match`."""
 
     leader: PeerId | None = None
     match: int = 0
@@ -48,8 +48,8 @@ class Follower:
 
 @dataclass(slots=True)
 class Candidate:
-    """Asks for votes. With `pre` it only asks whether it could win; the term does not change. `votes` says who
-    granted the vote."""
+    """The role of a candidate. With `pre` it only asks whether it could win, and the term does not change. `votes` has the
+    answers so far."""
 
     pre: bool
     transfer: bool = False
@@ -60,8 +60,8 @@ class Candidate:
 
 @dataclass(slots=True)
 class Leader:
-    """Sends its log to the others. `term_start` is the index of the first entry of its term. No read is answered
-    before this entry is committed."""
+    """The role of a leader. `term_start` is the index of its term's first entry, before whose commit no read is
+    answered."""
 
     term_start: int
     since: float
@@ -97,7 +97,7 @@ class Leader:
     """TransferNow was sent in this term, so this leader has no lease any more."""
 
     def read_due(self, hedge_s: float) -> float:
-        """When the oldest unanswered round asks all peers; infinity if it did, or if there is none."""
+        """Return when the oldest unanswered round asks all peers; infinity if it did, or if there is none."""
         if not self.rounds or self.rounds[0].context <= self.context_for_all:
             return float("inf")
         return self.rounds[0].begun + hedge_s
@@ -171,7 +171,7 @@ class SentAppend(NamedTuple):
     behind_bytes: int = 0
 
     def lost(self, received: int, context: int, before: float) -> bool:
-        """Whether this append was lost. The peer has answered heartbeat `context`, and has received the log up to
+        """Return whether this append was lost. The peer has answered heartbeat `context`, and has received the log up to
         `received`. An append that was sent only just before the heartbeat may still arrive, because networks reorder
         messages."""
         return self.last > received and self.context < context and self.at <= before
@@ -227,11 +227,11 @@ class Progress:
     """For a learner: the end of the log at some time, and that time (`shardkv.raftlog.member_rules`)."""
 
     def may_lead(self, heard_after: float) -> bool:
-        """The peer was heard after this time, and nothing prevents it from leading."""
+        """Return whether the peer was heard after this time, and nothing prevents it from leading."""
         return self.heard > heard_after and self.counts and not self.needs_snapshot
 
     def at_rest(self, context: int) -> bool:
-        """The peer has answered heartbeat `context`, and needs nothing."""
+        """Return whether the peer has answered heartbeat `context`, and needs nothing."""
         return self.context >= context and self.counts and not self.no_space and not self.needs_snapshot
 
     def sent(self, append: SentAppend) -> None:
@@ -244,14 +244,14 @@ class Progress:
         self.inflight_bytes += append.size_bytes
 
     def oldest(self) -> SentAppend | None:
-        """The oldest append without a reply."""
+        """Return the oldest append without a reply."""
         if self.send_mode is SendMode.PROBE:
             return self.probe_sent
         return self.inflight[0] if self.inflight else None
 
     def matched(self, index: int) -> None:
-        """The peer has the log durably up to `index`. A probe ends only with its own reply: replies to older appends
-        may still come, and each would make the leader send the whole window again."""
+        """Record that the peer has the log durably up to `index`. A probe ends only with its own reply: replies to older
+        appends may still come, and each would make the leader send the whole window again."""
         self.snapshot_at = None
         self.match = max(self.match, index)
         while self.inflight and self.inflight[0].last <= self.match:
@@ -271,15 +271,16 @@ class Progress:
         self.inflight_bytes = 0
 
     def forget(self, last: int) -> None:
-        """The peer has lost entries that it had acknowledged. Look for the agreement again, beginning at the last entry,
-        unless it is getting a snapshot."""
+        """Forget what the peer has acknowledged, because it has lost entries. Look for the agreement again, beginning at
+        the last entry, unless it is getting a snapshot."""
         self.match, self.acknowledged, self.check = 0, ZERO, None
         if self.send_mode is not SendMode.SNAPSHOT:
             self.probe(last)
 
 
 def quorum_value(membership: Membership, values: Iterable[tuple[PeerId, float]]) -> float:
-    """The greatest value that a majority of the voters has reached. A voter without a value counts as minus infinity."""
+    """Return the greatest value that a majority of the voters has reached. A voter without a value counts as minus
+    infinity."""
     ranked = []
     for peer, value in dict(values).items():
         if peer in membership.voting:
@@ -333,27 +334,28 @@ class Durability:
         self._cut: int | None = None  # the lowest truncation since the present save began
 
     def hard_changed(self) -> None:
-        """Term, vote or mode has changed, and must be saved before any promise that depends on it."""
+        """Record that term, vote or mode has changed, and must be saved before any promise that depends on it."""
         self.generation += 1
 
     def appended(self, first: int) -> None:
-        """Entries from `first` on are new."""
+        """Record that the entries from `first` on are new."""
         self.dirty = first if self.dirty is None else min(self.dirty, first)
 
     def truncated(self, first: int) -> None:
-        """Entries from `first` on are gone. The present save must not make them count as durable again (rule 3)."""
+        """Record that the entries from `first` on are gone. The present save must not make them count as durable again
+        (rule 3 of `core`)."""
         self.stable = min(self.stable, first - 1)
         self._cut = first if self._cut is None else min(self._cut, first)
         self.appended(first)
 
     @property
     def hard_durable(self) -> bool:
-        """Term, vote and mode are durable."""
+        """Whether term, vote and mode are durable."""
         return self.generation == self.durable_generation
 
     @property
     def save_due(self) -> bool:
-        """There is something to save, and no save is under way."""
+        """Whether there is something to save, and no save is under way."""
         return self.in_flight is None and (self.dirty is not None or self.generation != self.durable_generation)
 
     def begin(self, hard: HardState, entries: tuple[Entry, ...], *, with_log: bool, last: int, now: float) -> Save:
@@ -371,7 +373,7 @@ class Durability:
         return save
 
     def saved(self, ticket: int, now: float) -> float:
-        """The save is durable. Returns how many seconds it took."""
+        """Record that the save is durable, and return how many seconds it took."""
         save, since = self.in_flight, self.in_flight_since
         assert save is not None and save.ticket == ticket, f"saved({ticket}), under way is {save}"
         assert since is not None
@@ -386,7 +388,7 @@ class Durability:
         return now - since
 
     def installed(self, index: int, last: int) -> None:
-        """A snapshot at `index` is the log's durable base. Later entries, if they stay, are durable only up to
+        """Record that a snapshot at `index` is the log's durable base. Later entries, if they stay, are durable only up to
         `stable`."""
         assert self.in_flight is None or self.in_flight.first is None, "the log is being saved during an installation"
         self.stable = max(min(self.stable, last), index)
@@ -397,7 +399,8 @@ class Durability:
         self.promises.append(Promise(term, self.generation, index, envelope))
 
     def release(self, term: int) -> list[Promise]:
-        """The promises of this term that may be sent now, in order. Promises of other terms are dropped."""
+        """Remove and return the promises of this term that may be sent now, in order. Promises of other terms are
+        dropped."""
         if not self.promises:
             return []
         ready: list[Promise] = []
@@ -475,17 +478,19 @@ NO_STATE_WAITS = 8
 
 
 class CoreState:
-    """Invariants: base <= applied <= delivered <= min(commit, stable), commit <= last, and the term never falls."""
+    """The state of one core.
+
+    Invariants: base <= applied <= delivered <= min(commit, stable), commit <= last, and the term never falls.
+    """
 
     uses_lease = True
     """Whether this peer may answer reads by a lease when it leads. The node sets it once, before any input."""
 
     incarnation: int | None = None
-    """This is the incarnation (number) of this peer's disk. The node sets it once, before any input."""
+    """The incarnation of this peer. The node sets it once, before any input."""
 
     last_leader: tuple[int, PeerId] | None = None
-    """These are the term and the id of the last leader that this peer has known since its start, which may be itself. Only
-    the journal needs them."""
+    """The term and id of the last leader that this peer has known since its start, perhaps itself. Only for the journal."""
 
     def __init__(self, me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> None:
         hard = initial.hard
@@ -502,7 +507,7 @@ class CoreState:
         self.highest = max(hard.highest, self.log.last)
         self.needs_snapshot = initial.needs_snapshot
         self.formed_before = False
-        """This peer is forming, but has acknowledged entries that it does not have (`shardkv.raftlog.rollback`)."""
+        """Whether this peer is forming, but has acknowledged entries that it lacks (`shardkv.raftlog.rollback`)."""
         self.forked = ""
         """How the group has contradicted its own history, if this peer has seen that."""
         self.commit = max(min(hard.commit, self.log.last.index), initial.applied.index)
@@ -571,7 +576,7 @@ class CoreState:
 
     @property
     def sendable_after(self) -> int:
-        """The log can still be sent to a peer that has it up to this index, from memory or from the disk."""
+        """The index after which the log can still be sent, from memory or from the disk."""
         return min(self.log.base.index, self.first_stored if self.first_stored > 1 else 0)
 
     @property
@@ -591,41 +596,42 @@ class CoreState:
         return self.committed_membership.level
 
     def hard(self, commit: int) -> HardState:
-        """The hard state to save, with this commit index."""
+        """Return the hard state to save, with this commit index."""
         ends = self.durability.log_end
         return HardState(self.term, self.vote, commit, self.mode, self.recover_to, self.highest, ends)
 
     @property
     def went_back(self) -> bool:
-        """This peer went back in time, and waits for a leader to release it (`shardkv.raftlog.rollback`)."""
+        """Whether this peer went back in time, and waits for a leader to release it (`shardkv.raftlog.rollback`)."""
         return self.mode is Mode.RECOVERING and self.recover_to == ZERO
 
     @property
     def may_vote(self) -> bool:
-        """It has lost nothing, and its disk works. Its own membership does not count: it may be a voter, and not know it
-        yet."""
+        """Whether this peer has lost nothing, and its disk works. Its own membership does not count: it may be a voter, and
+        not know it yet."""
         return self.mode is Mode.VOTER and not self.stalled and not self.slow and self.installing is None
 
     @property
     def superseded(self) -> bool:
-        """Return whether this peer's disk has been replaced according to its own log, which names a later disk for this
-        member. Such a peer must not campaign (rule 3 of `shardkv.raftlog.incarnations`)."""
+        """Whether this peer's own log names a later disk for it. It must then not campaign (rule 3 of
+        `shardkv.raftlog.incarnations`)."""
         return self.incarnation is not None and (self.log.membership.incarnation_of(self.me) or 0) > self.incarnation
 
     @property
     def electable(self) -> bool:
-        """May vote and campaign."""
+        """Whether this peer may vote and campaign."""
         return self.may_vote and self.me in self.log.membership.voting and not self.superseded
 
     @property
     def may_lead(self) -> bool:
-        """Electable, and has a state."""
+        """Whether this peer is electable, and has a state."""
         return self.electable and not self.needs_snapshot
 
     @property
     def may_campaign(self) -> bool:
-        """Electable, and no save is under way: a new term could not be saved now. A peer without a state may campaign
-        too, because it may be the only one that has the end of the log (see `leadership.hand_over_for_state`)."""
+        """Whether this peer is electable, and no save is under way: a new term could not be saved now. A peer without a
+        state may campaign too, because it may be the only one that has the end of the log (see
+        `leadership.hand_over_for_state`)."""
         return self.electable and self.durability.in_flight is None
 
     @property
@@ -649,7 +655,7 @@ class CoreState:
                 return None
 
     def peers(self) -> list[PeerId]:
-        """All other members, sorted."""
+        """Return all other members, sorted."""
         return sorted(p for p in self.membership.peers if p != self.me)
 
     def mark(self, name: str) -> None:
@@ -658,7 +664,7 @@ class CoreState:
 
     @property
     def has_effects(self) -> bool:
-        """There is something for `take_effects`."""
+        """Whether there is something for `take_effects`."""
         return bool(
             self.outbox
             or self.reads_done
@@ -676,7 +682,7 @@ class CoreState:
         self.outbox.append(Envelope(self.me, to, message))
 
     def promise(self, to: PeerId, message: Message, index: int = 0) -> None:
-        """Send when the present hard state and the log up to `index` are durable (rule 2)."""
+        """Send when the present hard state and the log up to `index` are durable (rule 2 of `core`)."""
         self.durability.hold(self.term, index, Envelope(self.me, to, message))
 
     def note(self, name: str, peer: PeerId | None = None) -> None:
@@ -719,7 +725,7 @@ class CoreState:
             self.reset_election_timer(now)
 
     def enter_term(self, term: int, now: float) -> None:
-        """A greater term makes every peer a follower (section 5.1)."""
+        """Enter a greater term as a follower, whatever the role was (section 5.1)."""
         self.set_term(term)
         self.follow(None, now)
         self.role = Follower()
@@ -743,10 +749,10 @@ class CoreState:
         self.mark("truncate")
 
     def raise_commit(self, index: int) -> None:
-        """The commit index only grows, and never beyond the log."""
+        """Raise the commit index to `index`, unless it is higher already. The log must reach that far."""
         assert index <= self.log.last.index, f"commit {index} past the last entry {self.log.last}"
         self.commit = max(self.commit, index)
 
     def stable_id(self) -> LogId:
-        """The last durable position."""
+        """Return the last durable position."""
         return self.log.id_at(self.durability.stable) if self.durability.stable else ZERO

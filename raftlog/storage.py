@@ -1,5 +1,4 @@
-"""This module reads and writes each record that a peer stores in its two databases: log/ for Raft, and state/ for the state
-machine.
+"""How each record of log/ and state/ is read and written.
 
 docs/reference/disk-format.md has the tables, their records, and what a crash can leave of them. `shardkv.raftlog.codec`
 encodes the payloads, and the store adds a checksum to each.
@@ -58,19 +57,17 @@ from shardkv.store.stamp import FORMAT_VERSION, PLAIN_VERSION, TooNew, owner_of,
 T = TypeVar("T")
 
 LOG_TABLES = ("meta", "entries", "journal")
-"""These are the tables of the database log/, in which a peer keeps its Raft log, its term and vote, and its journal of
-events."""
+"""The tables of log/."""
 
 HARD_COPY = bytes(8)
-"""The second copy of the hard state (the term and the vote) is stored under this key in the table "journal"."""
+"""The key of the hard state's second copy, in the table "journal"."""
 
 EMPTY = Membership((), level=FIRST_LEVEL)
-"""This membership without members is the one that holds before the first entry of the log."""
+"""The membership before the first entry of the log."""
 
 
 class CorruptLog(StoreError):
-    """This error says that the records in a peer's directories are missing or contradict each other. Its text names the
-    records. Nothing was changed on disk."""
+    """Records in a peer's directories are missing or contradict each other. The text names them. Nothing was changed."""
 
 
 class HardStateLost(CorruptLog):
@@ -79,34 +76,26 @@ class HardStateLost(CorruptLog):
 
 
 class StateLost(StoreError):
-    """This error says that the database that holds a peer's state machine data (the folder state/) cannot be used. Put an
-    empty one in its place and start the peer again: the log or another peer has everything that it held."""
+    """state/ cannot be used. Put an empty one in its place and start the peer again: the log or another peer has everything
+    that it held."""
 
 
 class UnknownLevel(TooNew):
-    """This error says that an entry or a snapshot has a feature level whose rules this program does not know, so a newer
-    program is needed (`shardkv.raftlog.levels`).
-
-    A feature level is a version of the rules by which peers apply the log.
-    """
+    """An entry or a snapshot has a level that this program does not know, so a newer program is needed."""
 
     def __init__(self, what: str, level: int) -> None:
         super().__init__(f"{what} has level {level}, but this program offers levels up to {LEVEL}: use a newer program")
 
 
 def check_level(entry: Entry) -> None:
-    """Raise `UnknownLevel` unless this program knows the entry's feature level, the version of the rules by which the entry
-    must be applied."""
+    """Raise `UnknownLevel` unless this program knows the entry's level."""
     if not FIRST_LEVEL <= entry.level <= LEVEL:
         raise UnknownLevel(f"entry {entry.term}:{entry.index}", entry.level)
 
 
 def format_of(level: int) -> int:
-    """Return the format version that a database must have if it holds something of this feature level.
-
-    A feature level is a version of the rules by which peers apply the log. A program refuses to open a database whose
-    format version is higher than it knows.
-    """
+    """Return the format version of a database that holds something of this level. No program opens a higher version than it
+    knows."""
     return PLAIN_VERSION + level - FIRST_LEVEL
 
 
@@ -114,20 +103,14 @@ assert format_of(LEVEL) == FORMAT_VERSION, "raise both together, or a peer refus
 
 
 def level_of(version: int) -> int:
-    """Return the feature level that belongs to a database's format version; this is the inverse of `format_of`. Formats
-    from before there were levels have the first level.
-
-    A feature level is a version of the rules by which peers apply the log.
-    """
+    """Return the level of a format version: the inverse of `format_of`. Formats older than levels have the first level."""
     return FIRST_LEVEL + max(version - PLAIN_VERSION, 0)
 
 
 def mark_level(txn: WriteTxn, level: int) -> None:
-    """Raise the database's format version, because this transaction stores something of this feature level. Older programs
-    that do not support the level then refuse to open the database.
+    """Raise the database's format version, so that programs without this level refuse to open it.
 
-    A feature level is a version of the rules by which peers apply the log. Nothing is written for a level below
-    `features.STORED_LEVELS`.
+    Call this in a transaction that stores something of the level. Nothing is written below `features.STORED_LEVELS`.
     """
     if level >= features.STORED_LEVELS:
         raise_stamp(txn, format_of(level))
@@ -135,11 +118,10 @@ def mark_level(txn: WriteTxn, level: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class JournalRecord:
-    """This is one line of a peer's journal, the history of events that it keeps on disk: for example a start, a stop, a
-    change of role or a vote.
+    """One line of a peer's journal.
 
-    `name` says what happened, `term` in which Raft term, and `peer` which peer it concerns, if any. `time_ms` is the wall
-    time, `boot` counts the peer's starts, and `owner` is the incarnation (disk number) of the peer that wrote the line.
+    `name` says what happened, `term` in which term, and `peer` which peer it concerns, if any. `time_ms` is the wall time,
+    `boot` counts the peer's starts, and `owner` is the incarnation of the peer that wrote the line.
     """
 
     time_ms: int
@@ -164,8 +146,7 @@ def bootstrap_entry(membership: Membership) -> Entry:
 
 
 def fill_log(txn: WriteTxn, membership: Membership) -> None:
-    """Write the first records of a new peer that may vote at once: term 1, and a first log entry that holds the group's
-    `membership`. `txn` is a transaction on the peer's empty log database (log/)."""
+    """Fill the empty log/ of a new peer that may vote at once: term 1, and a first entry with `membership`."""
     write_hard(txn, HardState(term=1, vote=None, commit=1))
     write_base(txn, ZERO, EMPTY)
     txn.put("meta", b"boot", dumps(0))
@@ -173,16 +154,14 @@ def fill_log(txn: WriteTxn, membership: Membership) -> None:
 
 
 def fill_log_recovering(txn: WriteTxn, recover_to: LogId) -> None:
-    """Write the first records into the empty log database (log/) of a peer that replaces one whose disk was lost. The peer
-    does not vote until it has the log up to `recover_to`."""
+    """Fill the empty log/ of a peer whose disk was lost. It does not vote until it has the log up to `recover_to`."""
     write_hard(txn, HardState(mode=Mode.RECOVERING, recover_to=recover_to))
     write_base(txn, ZERO, EMPTY)
     txn.put("meta", b"boot", dumps(0))
 
 
 def fill_state(txn: WriteTxn) -> None:
-    """Write the first records into the empty state machine database (state/) of a new peer, which say that no entry has
-    been applied yet."""
+    """Fill the empty state/ of a new peer, which has applied no entry."""
     write_applied(txn, ZERO, EMPTY, b"")
     txn.put("meta", b"slot", dumps(0))
 
@@ -221,16 +200,14 @@ def _unpack_applied(value: Any) -> tuple[LogId, Membership, bytes]:
 
 
 def write_hard(txn: WriteTxn, hard: HardState) -> None:
-    """Write the hard state (the peer's term, vote and related positions) to the database of the Raft log (log/). It is
-    stored twice, so that one damaged page cannot destroy it."""
+    """Write the hard state to log/, twice, so that one damaged page cannot destroy it."""
     payload = dumps(pack_hard_state(hard))
     txn.put("meta", b"hard", payload)
     txn.put("journal", HARD_COPY, payload)
 
 
 def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
-    """Read both copies of the hard state (term and vote). Return the readable ones, and an error for each damaged one. Two
-    copies that differ also give an error."""
+    """Return the readable copies of the hard state, and an error for each damaged one, or for two that differ."""
     copies, errors = [], []
     for table, key in (("meta", b"hard"), ("journal", HARD_COPY)):
         try:
@@ -247,8 +224,8 @@ def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
 
 
 def went_back(hard: HardState) -> bool:
-    """Return whether this hard state belongs to a peer that was restored from an old copy of its disk, and waits for its
-    leader to name the position from which it may vote again (`shardkv.raftlog.rollback`).
+    """Return whether the peer went back in time, and waits for its leader to name the position from which it may vote
+    again.
 
     No repair may choose that position, because the peer's own disk does not show what it has forgotten.
     """
@@ -256,8 +233,7 @@ def went_back(hard: HardState) -> bool:
 
 
 def read_hard(txn: ReadTxn) -> HardState:
-    """Read the peer's hard state (term and vote) from the database of the Raft log (log/), where it is stored twice. If the
-    two copies differ, the newer one counts. Raises `HardStateLost` if no copy is readable."""
+    """Read the hard state from log/. If its copies differ, the newer counts. Raises `HardStateLost` if none is readable."""
     copies, errors = hard_copies(txn)
     if not copies:
         why = errors[0].why if errors else "missing"
@@ -280,67 +256,54 @@ def read_hard(txn: ReadTxn) -> HardState:
 
 
 def write_base(txn: WriteTxn, base: LogId, membership: Membership) -> None:
-    """Write the log's base: the position of the last compacted entry, and the membership at that position."""
+    """Write the log's base, and the membership there."""
     mark_level(txn, membership.level)
     txn.put("meta", b"base", dumps([pack_log_id(base), pack_membership(membership)]))
 
 
 def read_base(txn: ReadTxn) -> tuple[LogId, Membership]:
-    """Read the log's base: the position of the last compacted entry, and the membership at that position."""
+    """Read the log's base, and the membership there."""
     return _read(txn, b"base", _unpack_position)
 
 
 def read_boot(txn: ReadTxn) -> int:
-    """Read from the database of the Raft log (log/) how often the peer has started."""
+    """Read from log/ how often the peer has started."""
     return _read(txn, b"boot", _unpack_number)
 
 
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
-    """Write to the state machine's database (state/) the position of the last applied entry, with the membership and the
-    state's hash at that position. This must be in the same transaction as the changes that the entries have made to the
-    data."""
+    """Write to state/ the last applied position, with the membership and the state's hash there. The effects of the entries
+    must be in the same transaction."""
     mark_level(txn, membership.level)
     txn.put("meta", b"applied", dumps([pack_log_id(applied), pack_membership(membership), state_hash]))
 
 
 def read_applied(txn: ReadTxn) -> tuple[LogId, Membership, bytes]:
-    """Read from the state machine's database (state/) the position of the last applied entry, with the membership and the
-    state's hash at that position."""
+    """Read from state/ the last applied position, with the membership and the state's hash there."""
     return _read(txn, b"applied", _unpack_applied)
 
 
 def write_time(txn: WriteTxn, time_ms: int) -> None:
-    """Write to the state machine's database (state/) the group's time as of the last applied entry.
-
-    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
-    """
+    """Write to state/ the group's time at the last applied entry."""
     txn.put("meta", b"time", dumps(time_ms))
 
 
 def read_time(txn: ReadTxn) -> int:
-    """Read from the state machine's database (state/) the group's time as of the last applied entry, in ms. Return 0 if
-    none is stored.
-
-    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
-    """
+    """Read from state/ the group's time at the last applied entry. Return 0 if none is stored."""
     return 0 if txn.get("meta", b"time") is None else _read(txn, b"time", _unpack_number)
 
 
 def write_clock(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
-    """Store the group's time together with this peer's wall time, so that the peer can estimate the group's time after a
-    restart. `stored` is that pair of times; nothing is written if it is None. `boot` is the number of the peer's present
-    start, or 0 for a single server that has no Raft log.
+    """Store the pair of times from which a restarted peer estimates the group's time. Do nothing if it is None.
 
-    The group's time is the clock that the leader keeps for all peers and writes into log entries, in ms since 1970.
+    `boot` is the number of the peer's present start, counted from 1, or 0 for a server without a Raft log.
     """
     if stored is not None:
         txn.put("meta", b"clock", dumps_plain([*stored, boot]))
 
 
 def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
-    """Read the two times that `write_clock` has stored together: the group's time (the clock that the leader keeps for all
-    peers) and this peer's wall time. `boot` is the number of the peer's start to which they must belong; starts are counted
-    from 1, and a server without a Raft log passes 0.
+    """Read the times that `write_clock` has stored with this `boot`.
 
     Return None if the record is missing or damaged, or belongs to another start. In that last case version 0.1.0 has run
     since, which does not keep the record up to date.
@@ -353,8 +316,7 @@ def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
 
 
 def carry_clock(txn: WriteTxn, boot: int) -> None:
-    """When a peer starts, mark its stored clock record (see `write_clock`) as belonging to this start, whose number is
-    `boot`. The peer estimates from that record what time the leader's clock shows.
+    """Carry the record of `write_clock` over to the start `boot`.
 
     The record is kept only if it belongs to the start just before. Otherwise it is outdated, and is deleted.
     """
@@ -364,8 +326,7 @@ def carry_clock(txn: WriteTxn, boot: int) -> None:
 
 
 def read_slot(txn: ReadTxn) -> int:
-    """Read which of the two sets of tables in the state machine's database (state/) holds the data in use, and return its
-    number, 0 or 1. The other one is for receiving a snapshot."""
+    """Read which slot of state/ is live: 0 or 1."""
     slot = _read(txn, b"slot", _unpack_number)
     if slot not in (0, 1):
         raise CorruptRecord("meta", b"slot", f"neither 0 nor 1: {slot!r:.40}")
@@ -417,14 +378,13 @@ def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tu
 
 
 def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
-    """Yield the lines of the peer's journal, its history of starts, stops and elections, with the oldest first."""
+    """Yield the lines of the journal, oldest first."""
     for key, payload in txn.scan("journal", index_key(1)):
         yield journal_record(key, payload)
 
 
 def journal_record(key: bytes, payload: bytes) -> JournalRecord:
-    """Decode one line of a peer's journal, its history of starts, stops and elections, from the `key` and the value
-    (`payload`) of a row in the table "journal". Raises `CorruptRecord` if the value is not such a line."""
+    """Decode a row of the table "journal". Raises `CorruptRecord` if it is no line."""
     try:
         row = array(loads_stored(payload))
         time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)
@@ -449,8 +409,7 @@ def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = Tr
 
 
 def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> None:
-    """Write what the Raft core has asked to save: its hard state (term and vote), and new entries, which replace any from
-    the same index on. Also write `journal`, the lines to add to the peer's history of events."""
+    """Write a save and the `journal` lines. The save's entries replace all from the same index on."""
     write_hard(txn, save.hard)
     if save.first is not None:
         txn.delete_range("entries", index_key(save.first), None)
@@ -459,13 +418,15 @@ def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> N
 
 
 JOURNAL_MAX = 4096
-"""A peer's journal of events keeps at most this many lines. Older ones are deleted."""
+"""The most lines in a journal. Older ones are deleted."""
 
 
 def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
-    """Add lines to the peer's journal (its history of events, such as starts and elections), and delete the oldest ones if
-    there are more than `JOURNAL_MAX`. Of many compactions in a row, only the first and the last keep a line. Otherwise a
-    busy peer would soon forget its starts and elections."""
+    """Add lines to the journal, and delete the oldest beyond `JOURNAL_MAX`.
+
+    Of many compactions in a row, only the first and the last keep a line. Otherwise a busy peer would soon forget its
+    starts and elections.
+    """
     if not records:
         return
     number = _journal_end(txn)
@@ -486,8 +447,7 @@ def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
 
 
 def _is_compaction(txn: ReadTxn, number: int) -> bool:
-    """Return whether the line with this `number` in the peer's journal of events is readable and records a compaction of
-    the log."""
+    """Return whether this line of the journal is readable and records a compaction."""
     key = index_key(number)
     try:
         payload = txn.get("journal", key) if number else None
@@ -497,8 +457,7 @@ def _is_compaction(txn: ReadTxn, number: int) -> bool:
 
 
 def _journal_end(txn: ReadTxn) -> int:
-    """Return the number of the last line in the peer's journal of events, or 0 if it has none. This works even if that line
-    is damaged, because a damaged line must not stop the Raft log from being written."""
+    """Return the number of the journal's last line, or 0. That line may be damaged, which must not stop a write to log/."""
     try:
         last = txn.last("journal", index_key(1))
     except CorruptRecord as error:
@@ -514,9 +473,8 @@ done."""
 def write_compaction(
     txn: WriteTxn, base: LogId, membership: Membership, first: int | None = None, journal: Sequence[JournalRecord] = ()
 ) -> bool:
-    """Compact the log: let it begin after the position `base`, and delete the entries below the index `first` (by default
-    up to the base). `membership` is the group's membership at `base`. `journal` has lines to add to the peer's history of
-    events in the same transaction.
+    """Write the new `base` with its `membership`, and the `journal` lines. Delete the entries below the index `first`: by
+    default, up to the base.
 
     One call deletes at most `COMPACTION_ROWS` entries, the oldest ones. Return True if none is left to delete.
     """
@@ -527,9 +485,8 @@ def write_compaction(
 
 
 def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
-    """Record in the database of the Raft log (log/) that the snapshot of position `at` is about to be installed, so that a
-    start after a crash can finish the installation. `membership` is the group's membership at `at`. This is the first write
-    of an installation; `write_flip` and `write_reset` follow."""
+    """Record in log/ that the snapshot of `at` is about to be installed, so that a start after a crash can finish that.
+    `write_flip` and `write_reset` follow."""
     mark_level(txn, membership.level)
     txn.put("meta", b"intent", dumps([pack_log_id(at), pack_membership(membership)]))
 
@@ -537,13 +494,9 @@ def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
 def write_flip(
     txn: WriteTxn, slot: int, at: LogId, membership: Membership, state_hash: bytes, time_ms: int = 0
 ) -> None:
-    """Switch the state machine's database (state/) over to a received snapshot, whose rows are already in the set of tables
-    numbered `slot`.
+    """Make `slot`, which holds a received snapshot, the live one. Call this between `write_intent` and `write_reset`.
 
-    The state machine's database has two sets of tables, called slots: one holds the data in use, and the other can receive
-    a snapshot. `at` is the position of the snapshot's last entry. `membership`, `state_hash` and `time_ms` are the group's
-    members, the hash of the data and the leader's time at that position. In an installation, this comes after
-    `write_intent` and before `write_reset`.
+    `membership`, `state_hash` and the group's `time_ms` are those at the snapshot's position `at`.
     """
     txn.put("meta", b"slot", dumps(slot))
     write_applied(txn, at, membership, state_hash)
@@ -551,20 +504,16 @@ def write_flip(
 
 
 def write_dropped(txn: WriteTxn, slot: int) -> None:
-    """Give up the state machine's data, to make room for a snapshot, by switching its database (state/) over to the empty
-    set of tables numbered `slot`. The next start asks for a snapshot, or applies the whole log if the log still begins at
-    entry 1.
+    """Give up the state to make room for a snapshot, by making the empty `slot` the live one.
 
-    The state machine's database has two sets of tables, called slots: one holds the data in use, and the other can receive
-    a snapshot.
+    The next start asks for a snapshot, or applies the whole log if that still begins at entry 1.
     """
     txn.put("meta", b"slot", dumps(slot))
     write_applied(txn, ZERO, EMPTY, b"")
 
 
 def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
-    """Let the log begin after the position `at` of a snapshot that was just installed. `membership` is the group's
-    membership at that position. This is the last write of an installation, after `write_intent` and `write_flip`.
+    """Make the installed snapshot's position `at` the log's base: the last write of an installation, after `write_flip`.
 
     Later entries stay only if the log has the snapshot's position, with the same term. Return True if they stay.
     """
@@ -588,81 +537,61 @@ def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
 
 
 def state_tables(machine_tables: Sequence[str]) -> tuple[str, ...]:
-    """Return the names of the tables in the state machine's database (state/): "meta", and two copies (*slots*) of each
-    table in `machine_tables`, the names that the state machine uses.
+    """Return the tables of state/: "meta", and each of `machine_tables` in both slots.
 
-    One slot has the live state. The other one is empty, or receives a snapshot. When the snapshot is complete, the slots
-    change places in one step (`write_flip`). The state machine does not see this: it uses its own table names on a
-    `SlotEngine`.
+    The state machine does not see the slots: it uses its own table names on a `SlotEngine`.
     """
     return ("meta", *(f"{t}@{slot}" for slot in (0, 1) for t in machine_tables))
 
 
 class SlotReadTxn:
-    """This read transaction shows one of the two sets of tables (slots) in the state machine's database (state/) under the
-    state machine's own table names. `names` maps these to the real names.
-
-    One slot holds the data in use, and the other can receive a snapshot.
-    """
+    """A read transaction on one slot, under the state machine's own table names. `names` maps them to the real ones."""
 
     def __init__(self, txn: ReadTxn, names: dict[str, str]) -> None:
         self._txn = txn
         self._names = names
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """Return the value of `key` in `table`, or None if there is none. The database has two copies (slots) of each
-        table, and this transaction sees only one."""
+        """Return the value of `key` in `table`, or None."""
         return self._txn.get(self._names[table], key)
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values of `table`, from `start` to before `stop`, in key order or in reverse. The database has
-        two copies (slots) of each table, and this transaction sees only one."""
+        """Yield the keys and values of `table` from `start` to before `stop`, in key order or in reverse."""
         return self._txn.scan(self._names[table], start, stop, reverse=reverse)
 
     def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
-        """Return the last key and value of `table` from `start` to before `stop`, or None if there is none. The database
-        has two copies (slots) of each table, and this transaction sees only one."""
+        """Return the last key and value of `table` from `start` to before `stop`, or None."""
         return self._txn.last(self._names[table], start, stop)
 
 
 class SlotWriteTxn(SlotReadTxn):
-    """This write transaction changes one of the two sets of tables (slots) in the state machine's database (state/), under
-    the state machine's own table names.
-
-    One slot holds the data in use, and the other can receive a snapshot.
-    """
+    """A write transaction on one slot, under the state machine's own table names."""
 
     def __init__(self, txn: WriteTxn, names: dict[str, str]) -> None:
         super().__init__(txn, names)
         self._write = txn
 
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
-        """Store the value `payload` under `key` in `table`. With `append`, the key must be greater than all others. The
-        database has two copies (slots) of each table, and this transaction changes only one."""
+        """Store `payload` under `key` in `table`. With `append`, the key must be greater than all others."""
         self._write.put(self._names[table], key, payload, append=append)
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """Store many pairs of key and value in `table`. With `append`, each key must be greater than all that are already
-        there. The database has two copies (slots) of each table, and this transaction changes only one."""
+        """Store many pairs of key and value in `table`. With `append`, each key must be greater than all before it."""
         self._write._put_rows(self._names[table], rows, append=append)
 
     def delete(self, table: str, key: bytes) -> bool:
-        """Delete `key` from `table`, and return whether it was there. The database has two copies (slots) of each table,
-        and this transaction changes only one."""
+        """Delete `key` from `table`, and return whether it was there."""
         return self._write.delete(self._names[table], key)
 
     def delete_range(self, table: str, start: bytes, stop: bytes | None, *, limit: int | None = None) -> int:
-        """Delete the keys of `table` from `start` to before `stop`, at most `limit` of them, and return how many were
-        deleted. The database has two copies (slots) of each table, and this transaction changes only one."""
+        """Delete at most `limit` keys of `table` from `start` to before `stop`, and return how many were deleted."""
         return self._write.delete_range(self._names[table], start, stop, limit=limit)
 
 
 class SlotEngine:
-    """This presents one of the two sets of tables (slots) of the database `inner` as a database of its own. The state
-    machine uses it with its own table names, and need not know which slot it has. One slot holds the data in use, and the
-    other can receive a snapshot."""
+    """One slot of `inner` as a database of its own, so that the state machine need not know which slot it has."""
 
     def __init__(self, inner: Engine, tables: tuple[str, ...], slot: int) -> None:
         self.inner = inner
@@ -672,31 +601,26 @@ class SlotEngine:
 
     @contextmanager
     def read(self) -> Iterator[ReadTxn]:
-        """Open a read transaction on the one set of tables (slot) of the database that this object shows, for the duration
-        of a `with` block."""
+        """Open a read transaction on this slot, for a `with` block."""
         with self.inner.read() as txn:
             yield SlotReadTxn(txn, self.names)
 
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
-        """Open a write transaction on the one set of tables (slot) of the database that this object shows. It is committed
-        at the end of the `with` block."""
+        """Open a write transaction on this slot. It is committed at the end of the `with` block."""
         with self.inner.write() as txn:
             yield SlotWriteTxn(txn, self.names)
 
     def on(self, txn: WriteTxn) -> WriteTxn:
-        """Wrap `txn`, an open write transaction of the whole database, so that table names refer to the one set of tables
-        (slot) that this object shows. Return the wrapper."""
+        """Wrap an open write transaction of the whole database, so that table names refer to this slot."""
         return SlotWriteTxn(txn, self.names)
 
     def info(self) -> EngineInfo:
-        """Return the sizes and the free space of the whole database, not only of the one set of tables (slot) that this
-        object shows."""
+        """Return the sizes and the free space of the whole database, with both slots."""
         return self.inner.info()
 
     def size_bytes(self, tables: Sequence[str]) -> int:
-        """Return how many bytes these tables take on disk. The database has two copies (slots) of each table, and only the
-        one that this object shows is counted."""
+        """Return how many bytes these tables take on disk, in this slot only."""
         return self.inner.size_bytes([self.names[table] for table in tables])
 
     def fence(self) -> None:

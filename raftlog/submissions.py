@@ -1,4 +1,4 @@
-"""This module sizes the operations that clients have submitted to a leader, and divides them into log entries."""
+"""The sizes of the operations that wait at a leader, and their division into entries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Operation, OperationOutcome
 
 Submitted = tuple[Operation, Callable[[OperationOutcome], Any]]
-"""An operation that waits to be proposed is kept together with the callback that will get its outcome."""
+"""An operation that waits to be proposed, and the callback for its outcome."""
 
 
 def submitted_size(operation: Operation) -> int:
@@ -20,8 +20,7 @@ def submitted_size(operation: Operation) -> int:
 def in_batches(
     submitted: Sequence[Submitted], limits: NodeLimits, weight: Callable[[bytes], int]
 ) -> Iterator[Sequence[Submitted]]:
-    """Divide operations that wait to be proposed, in order, into batches that each become one log entry. Each item of
-    `submitted` is an operation with the callback for its outcome.
+    """Divide the waiting operations, in order, into batches that each become one entry.
 
     `limits` bounds the bytes and the number of operations in a batch. `weight(command)` returns how many operations a
     command counts as, because one command may do the work of many.

@@ -1,4 +1,4 @@
-"""This module has the event with a timer on which a node's task sleeps between its turns."""
+"""The event with a timer on which a node's task sleeps between its turns."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import trio
 
 
 class TimedEvent:
-    """One task sleeps on this event until it is woken or a deadline passes. That is cheaper than a cancel scope for each
-    wait.
+    """An event on which one task sleeps until it is woken or a deadline passes. Cheaper than a cancel scope for each wait.
 
     The timer only ever moves to an earlier time, so the task may wake too early, and must check again what is due. `run`
     must be running in another task.

@@ -1,5 +1,4 @@
-"""This module defines the values that all of Raft's code uses: log positions, entries, memberships, and what a peer stores
-(Raft paper, figure 2).
+"""The values that all of Raft's code uses: positions, entries, memberships, and what a peer stores (paper, figure 2).
 
 A position in the log is one value, `LogId(term, index)`. Positions are ordered by term first, as elections compare
 them (section 5.4.1). Indexes count from 1; `LogId(0, 0)` is before the first entry.
@@ -12,60 +11,56 @@ from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
 PeerId = int
-"""A peer is identified by its number within its group, counted from 0. The number is not a network address."""
+"""A peer's number within its group, counted from 0."""
 
 MAX_COMMAND_BYTES = 1 << 20
-"""This is the size in bytes of the largest value that a client may store."""
+"""The size of the largest value that a client may store."""
 
 MAX_ENTRY_BYTES = MAX_COMMAND_BYTES + 4096
-"""One log entry holds at most this many bytes of data. Clients, leaders, followers and the decoder all check this limit."""
+"""The most bytes of data in one entry. Clients, leaders, followers and the decoder all check it."""
 
 MAX_VOTERS = 9
-"""A group has at most this many voting members."""
+"""The most voters in a group."""
 
 
 class LogId(NamedTuple):
-    """A `LogId` is a position in the log: an entry's term and index. Of two logs, the one with the greater last position is
-    more up to date."""
+    """A position in the log: an entry's term and index. The log with the greater last position is more up to date."""
 
     term: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
 
 
 ZERO = LogId(0, 0)
-"""This is the position before the first entry of the log."""
+"""The position before the first entry."""
 
 
 class EntryKind(IntEnum):
-    """This says what kind of data a log entry contains."""
+    """The kind of data in an entry."""
 
     NOOP = 0
-    """The entry has no command. A leader appends one at the beginning of its term, and one for a peer that was restored
-    from an old copy of its disk and must wait for a fresh entry. The data is CBOR: [the leader's id, how often it has
-    started]."""
+    """No command. A leader appends one at the beginning of its term, and one for a peer that went back in time. The data is
+    CBOR: [the leader's id, how often it has started]."""
     COMMAND = 1
-    """The entry contains operations for the state machine (see `shardkv.raftlog.machine`)."""
+    """Operations for the state machine (see `shardkv.raftlog.machine`)."""
     MEMBERSHIP = 2
-    """The entry contains a `Membership`. A peer uses it as soon as the entry is in its log, even before it is committed."""
+    """A `Membership`. A peer uses it as soon as the entry is in its log, even before it is committed."""
 
 
 FIRST_LEVEL = 1
-"""This is the lowest feature level, that of version 0.1.0. A level is a version of the rules by which peers apply the log."""
+"""The lowest level, that of version 0.1.0."""
 
 NEAR = 1 << 31
-"""From the level `features.MEMBER_CHANGES` on, the incarnation (disk number) of a new or replaced peer differs by less than
-this from that of an existing member. See `Membership.is_near`."""
+"""From `features.MEMBER_CHANGES` on, the incarnation of a new or replaced peer differs by less than this from that of an
+existing member. See `Membership.is_near`."""
 
 LEVEL = 8
-"""This is the highest feature level that this program supports. A level is a version of the rules by which peers apply the
-log, and new clusters begin with this one (see `shardkv.raftlog.levels`)."""
+"""The highest level that this program offers. New clusters begin with it."""
 
 
 class Entry(NamedTuple):
-    """This is one entry of the replicated log.
+    """One entry of the replicated log.
 
-    `time_ms` is the group's time when the entry was proposed, in ms since 1970 (see `shardkv.raftlog.group_clock`), or 0.
-    `level` is the feature level whose rules say how the entry is applied.
+    `time_ms` is the group's time when it was proposed, or 0. It is applied by the rules of `level`.
     """
 
     id: LogId
@@ -84,13 +79,12 @@ class Entry(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Return the size with which this entry counts against the byte limits of the log and of messages: the length of
-        its data plus a fixed overhead."""
+        """The size that counts against the byte limits of the log and of messages: the data, plus a fixed overhead."""
         return len(self.data) + 32
 
 
 class Proposal(NamedTuple):
-    """A proposal is the content of an entry that a leader is asked to append. The leader gives it its position."""
+    """The content of an entry that a leader is asked to append. The leader gives it its position."""
 
     data: bytes
     time_ms: int = 0
@@ -98,8 +92,7 @@ class Proposal(NamedTuple):
 
 
 class Member(NamedTuple):
-    """This describes one peer in a group's membership. `incarnation` identifies the disk that the peer was created on. A
-    peer that replaces a lost one has the same id and another incarnation."""
+    """One peer in a membership. A peer that replaces a lost one has the same id and another incarnation."""
 
     id: PeerId
     incarnation: int
@@ -107,13 +100,11 @@ class Member(NamedTuple):
 
 DISK_ID_BITS = 62
 GIVEN_UP = (1 << 63) - 1
-"""This value of `Addition.disk` says that the learner's last disk is lost, and must not become a voter. No real disk has
-this id."""
+"""The `Addition.disk` of a learner whose last disk is lost, and must not become a voter. No real disk has this id."""
 
 
 class Addition(NamedTuple):
-    """This records the request that has added the member `id` to a Raft group, at first as a learner (a member that does
-    not vote).
+    """The request that has added the member `id`, at first as a learner.
 
     `address` is the network address in that request. Peers do not connect to it, because the member may have moved since.
     `disk` is the random id of the last disk (data directory) that the group has accepted for this member while it was a
@@ -127,9 +118,7 @@ class Addition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """A membership lists the members of a group, and gives the feature level of the entries that follow it in the log. A
-    feature level is a version of the rules by which peers apply the log. Voters elect leaders and commit entries; learners
-    only receive the log.
+    """The members of a group, and the level of the entries that follow in the log.
 
     The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer if the
     entry is truncated.
@@ -142,17 +131,17 @@ class Membership:
     learners: tuple[Member, ...] = ()
     level: int = LEVEL
     next_id: PeerId = 0
-    """The next new member gets this id. It is higher than every id that the group has ever used."""
+    """The id of the next new member: higher than every id that the group has ever used."""
     additions: tuple[Addition, ...] = ()
-    """These are the requests that have added the present members. They are recorded from the level
-    `features.RECORDED_REQUESTS` on, and each is dropped when its member is removed."""
+    """The requests that have added the present members, recorded from `features.RECORDED_REQUESTS` on. Each is dropped when
+    its member is removed."""
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
-    """These are the ids of all members, with the voters first."""
+    """The ids of all members, voters first."""
     voting: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
-    """These are the ids of the members that vote."""
+    """The ids of the voters."""
     quorum: int = field(init=False, repr=False, compare=False)
-    """This is the number of voters that make a majority."""
+    """The number of voters that make a majority."""
 
     def __post_init__(self) -> None:
         ids = [m.id for m in self.voters + self.learners]
@@ -178,8 +167,7 @@ class Membership:
     def is_near(self, incarnation: int) -> bool:
         """Return whether a peer with this `incarnation` can be a present or future member of this group.
 
-        An incarnation is a number that identifies a peer's disk. The group chooses each new one close to an existing one.
-        So the result is true if `incarnation` differs by less than `NEAR` from the incarnation of some member.
+        The group chooses each new incarnation less than `NEAR` away from that of some member.
         """
         return any(abs(incarnation - m.incarnation) < NEAR for m in self.voters + self.learners)
 
@@ -189,13 +177,11 @@ class Membership:
 
     @property
     def awaited(self) -> dict[PeerId, str]:
-        """Return the members that are still being added to the group: the id of each learner (a member that does not vote
-        yet), with the network address in the request that has added it. A learner whose request was not recorded is left
-        out."""
+        """The learners whose requests are recorded, each with the address in its request."""
         return {addition.id: addition.address for addition in self.additions if not self.is_voter(addition.id)}
 
     def incarnation_of(self, peer: PeerId) -> int | None:
-        """Return the incarnation (disk number) that this member must have, or None if `peer` is not a member."""
+        """Return the incarnation that this member must have, or None if `peer` is not a member."""
         for m in self.voters + self.learners:
             if m.id == peer:
                 return m.incarnation
@@ -203,10 +189,10 @@ class Membership:
 
 
 class Mode(IntEnum):
-    """A peer's mode says whether it may vote. It is stored on disk with the term and the vote."""
+    """Whether a peer may vote. A part of the hard state."""
 
     VOTER = 0
-    """This is the ordinary mode: nothing keeps the peer from voting and from counting for a majority."""
+    """The ordinary mode: nothing keeps the peer from voting and from counting for a majority."""
     RECOVERING = 1
     """The peer has lost entries or its whole disk. Until its log reaches `HardState.recover_to`, it does not vote,
     campaign or count for a majority."""
@@ -217,8 +203,7 @@ class Mode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """This is the part of a peer's Raft state that must be on disk before other peers are told about it, above all its term
-    and its vote (Raft paper, figure 2, "persistent state").
+    """The state that must be on disk before other peers learn of it (Raft paper, figure 2, "persistent state").
 
     `commit` is stored with the rest because it costs nothing. It may be older than the real commit index.
     """
@@ -228,50 +213,45 @@ class HardState:
     commit: int = 0
     mode: Mode = Mode.VOTER
     recover_to: LogId = ZERO
-    """A recovering peer may vote and count for a majority again when its log reaches this position. It is `ZERO` if the
-    peer was restored from an old copy of its disk, and its leader has not named the position yet
-    (`shardkv.raftlog.rollback`)."""
+    """The position from which a recovering peer votes and counts again. `ZERO` if the peer went back in time, and its
+    leader has not named the position yet (`shardkv.raftlog.rollback`)."""
     highest: LogId = ZERO
-    """This is the greatest log position that was ever durable on this disk. Everything that the peer has acknowledged is at
-    or below it."""
+    """The greatest position that was ever durable on this disk. The peer has acknowledged nothing beyond it."""
     log_end: LogId = ZERO
     """The log on disk must reach at least this position. If a start finds a shorter log, entries were lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """This is what a peer finds on its disk when it starts, and what its Raft core begins with.
-
-    `base` is the position of the last entry that compaction has removed, and `entries` follow it without a gap. `applied`
-    is the position of the last entry that the stored state includes; it is never before `base`.
-    """
+    """What a starting peer finds on its disk, and its core begins with. `entries` follow `base` without a gap."""
 
     hard: HardState
     base: LogId
-    """This is the position of the last entry that compaction has removed from the log, or `ZERO` if none was removed."""
+    """The log's base, or `ZERO` if nothing was compacted."""
     base_membership: Membership
-    """This is the group's membership as of the last compacted entry, `base`."""
+    """The membership at `base`."""
     entries: tuple[Entry, ...]
     applied: LogId
-    """This is the position of the last entry whose effects are in the state machine's state on disk."""
+    """The position of the last entry whose effects are in state/. Never before `base`."""
     boot: int = 1
-    """This counts how often the peer has started, including this start."""
+    """How often the peer has started, including this start."""
     needs_snapshot: bool = False
-    """This is true if the peer has lost the state machine's state; `applied` is then the log's base. The peer keeps its log
-    and still votes, but applies nothing until it has received a snapshot. It leads only if no other peer can."""
+    """Whether the peer has lost its state; `applied` is then the base. It keeps its log and still votes, but applies
+    nothing until it has a snapshot. It leads only if no other peer can."""
     clean: bool = True
-    """This is true if the peer's last run ended with a clean shutdown, and not with a crash."""
+    """Whether the peer's last run ended with a clean shutdown."""
     repaired: tuple[str, ...] = ()
-    """These lines say what this start found damaged on the disk and how it was repaired, one line for each repair."""
+    """What this start found damaged and how it was repaired, one line for each repair."""
 
 
 class Shortage(StrEnum):
-    """These are the two reasons for refusing an operation that say what is lacking: room in the queue, or disk space. They
-    appear as the field `why` of the outcome `NotTaken`, and decide which error the client gets. Programs compare that field
-    with these strings, so the strings must not change."""
+    """The values of `NotTaken.why` that say what is lacking, and decide which error the client gets.
+
+    Programs compare that field with these strings, so they must not change.
+    """
 
     BUSY = "busy"
-    """The operation was refused because too many others are waiting."""
+    """Too many other operations are waiting."""
     NO_SPACE = "no space"
     """The disks are nearly full, and the operation needs more space."""
 
@@ -281,8 +261,7 @@ class Shortage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReplacementRefused:
-    """This result says that the group does not accept the replacement of a peer, or another change of its members. `why`
-    gives the reason in one line. If `later` is true, another try may succeed."""
+    """The refusal of a replacement, or of another change of members. `why` is one line. If `later`, a retry may succeed."""
 
     why: str
     later: bool = True
@@ -293,8 +272,7 @@ REPAIRED = "repaired: "
 
 
 class RaftRole(IntEnum):
-    """This is the role that a peer has in its current term (section 5.1). A pre-candidate asks whether it could win an
-    election, before it starts a new term."""
+    """A peer's role in its term (section 5.1). A pre-candidate asks whether it could win, before it starts a new term."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1

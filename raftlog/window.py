@@ -20,8 +20,11 @@ _slow_at: ContextVar[list[float]] = ContextVar("slow_at")
 
 @contextmanager
 def noting_slow_bytes() -> Iterator[list[float]]:
-    """The list gets times at which the calls of this block still waited for bytes on a slow link. A write's time counts for
-    its window only up to the last of them. After that it waits for commits, and slow commits need a large window."""
+    """Yield a list of the times at which the calls of this block still waited for bytes on a slow link.
+
+    A write's time counts for its window only up to the last of them. After that it waits for commits, and slow commits need
+    a large window.
+    """
     times: list[float] = []
     before = _slow_at.set(times)
     try:
@@ -31,13 +34,13 @@ def noting_slow_bytes() -> Iterator[list[float]]:
 
 
 def note_slow_bytes(at: float) -> None:
-    """For the task of a call: see `noting_slow_bytes`."""
+    """Add a time to the list of the calling task's `noting_slow_bytes`, if it has one."""
     _slow_at.get([]).append(at)
 
 
 class Window:
-    """`size_bytes` follows the times of the answers, between `least` and `most`. A sender that has nothing under way may
-    always send one item, whatever its size."""
+    """A limit on the bytes under way. `size_bytes` follows the times of the answers, between `least` and `most`. A sender
+    that has nothing under way may always send one item, whatever its size."""
 
     __slots__ = ("_least", "_most", "size_bytes")
 
@@ -46,7 +49,7 @@ class Window:
         self.size_bytes = self._least = min(least, most)
 
     def took(self, size_bytes: int, seconds: float) -> None:
-        """An answer came after this time. So many bytes were under way, up to the end of its own."""
+        """Adapt to an answer that took `seconds`. `size_bytes` were under way, up to the end of the answered item."""
         fitting = int(size_bytes * QUEUE_S / max(seconds, QUEUE_S / GROWTH))
         if seconds > QUEUE_S or fitting > self.size_bytes:
             self.size_bytes = max(self._least, min(fitting, self._most))
