@@ -328,8 +328,11 @@ def unpack_membership(value: Any) -> Membership:
     """Decode a membership. Raises `CodecError`. One of an unknown level may have more fields."""
 
     def members(items: Any) -> tuple[Member, ...]:
-        pairs = (array(item, 2) for item in array(items))
-        return tuple(Member(_int(peer), _int(incarnation)) for peer, incarnation in pairs)
+        decoded = []
+        for item in array(items):
+            peer, incarnation = array(item, 2)
+            decoded.append(Member(_int(peer), _int(incarnation)))
+        return tuple(decoded)
 
     # The full form is [voters, learners, level, next id, additions]. Each of the last three exists only from some level
     # on, and the last two are written only if they are needed.

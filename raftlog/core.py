@@ -656,6 +656,6 @@ class RaftCore:
             covered = entries[-1].id.index if entries else first - 1
             durability.log_end = state.log.id_at(covered)
             state.highest = max(state.highest, durability.log_end)
-        # A start trusts the stored commit index, so it must not reach beyond the entries that are stored with it.
+        # A start would take a commit index beyond the stored entries for damage.
         hard = state.hard(min(state.commit, covered))
         return durability.begin(hard, entries, with_log=first is not None, last=last, now=state.now)
