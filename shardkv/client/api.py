@@ -182,8 +182,9 @@ class Client(ClientCore):
             if not isinstance(held := getattr(lock, "held", None), Check):
                 raise TypeError(f"a lock must be what `kv.lock(name, ttl)` returns, not {lock!r:.60}")
             checks.append(held)
-        checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
-        done = await self._run_transact(checked, deadline_s)
+        # If a check fails, the transaction reads the checked keys, the lock's first. They show which check it was.
+        reads = tuple(GetStep(check.key) for check in reversed(checks))
+        done = await self._run_transact(Transact(tuple(checks), (step,), reads), deadline_s)
         if done.held:
             return as_number(done.results[0])
         rows = [as_read(result) for result in done.results]
@@ -191,7 +192,7 @@ class Client(ClientCore):
             lock_row = rows.pop(0)
             if lock_row is None or lock_row.version != checks[-1].version:
                 raise LockLost(f"the lock {checks[-1].key!r:.60} was lost")
-        if not rows:
+        if not rows:  # the lock was the only check, so the reply contradicts itself
             raise Maybe("the write was sent, but its reply says both that the lock is held and that it is not")
         (key_row,) = rows
         raise NoKey("no such key") if key_row is None else VersionMismatch(key_row.version)

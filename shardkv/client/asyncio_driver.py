@@ -68,32 +68,37 @@ class AsyncioDriver:
         return calls[0].future if len(calls) == 1 else _all_of(calls)
 
     def _flush(self) -> None:
-        """The wait for a reply begins here: the loop may have been blocked since the call was made."""
-        calls, has_write, self._queue, self._has_write = self._queue, self._has_write, [], False
-        now, by_peer = self.now(), dict[Peer, list[_AsyncioCall]]()
+        """Send the queued calls, in one write for each peer. A call that is woken without a reply goes on in the client's
+        loop."""
+        calls, self._queue = self._queue, []
+        has_write, self._has_write = self._has_write, False
+        now = self.now()  # the wait for a reply begins here: the loop may have been blocked since the call was made
+        by_peer: dict[Peer, list[_AsyncioCall]] = {}
         for call in calls:
-            if call.until <= now:
+            if call.until <= now:  # past its deadline, so it is not sent
                 self._wake((call,))
-            elif not call.future.done():  # cancelled
+            elif not call.future.done():  # otherwise it was cancelled
                 by_peer.setdefault(call.peer, []).append(call)
-        for peer, some in by_peer.items():
+        for peer, peer_calls in by_peer.items():
             if (wire := self._held.get(peer) or self._take(peer)) is None:
-                self._wake(some)
+                self._wake(peer_calls)
                 continue
             if has_write:
+                # Notice first if the server has closed the connection: a write that is not sent surely has no effect.
                 self._wake(wire.read() or ())
-            wait_s = until = inf
-            for call in some:
-                call.wire, call.began = wire, now
-                if call.wait_s < wait_s:
-                    wait_s = call.wait_s
-                if call.until < until:
-                    until = call.until
-            self._wake_at(min(now + wait_s, until))
-            wire.send(some)
-            if wire.why or wire.rest:
+            shortest_wait_s = first_deadline = inf
+            for call in peer_calls:
+                call.wire = wire
+                call.began = now
+                if call.wait_s < shortest_wait_s:
+                    shortest_wait_s = call.wait_s
+                if call.until < first_deadline:
+                    first_deadline = call.until
+            self._wake_at(min(now + shortest_wait_s, first_deadline))
+            wire.send(peer_calls)
+            if wire.why or wire.rest:  # the connection has ended, or the socket has not taken all bytes
                 self._give_back(wire)
-                self._wake(some)
+                self._wake(peer_calls)
 
     def _take(self, peer: Peer) -> Wire | None:
         wire = self._rpc.free_wire(peer)

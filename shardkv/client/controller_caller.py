@@ -112,19 +112,27 @@ class ControllerCaller(GroupCaller):
     ) -> Attempt:
         """See `GroupCaller.attempt`."""
         now = trio.current_time()
-        if now >= self._told_at + self._old_s and now >= self._asked_at + SILENT_S:
+        addresses_are_old = now >= self._told_at + self._old_s
+        if addresses_are_old and now >= self._asked_at + SILENT_S:
             self._ask([(0, self.likely_leader)], replace=True)
         attempt = await super().attempt(method, args, timeout_s, repeatable=repeatable, late_s=late_s, begun=begun)
         if attempt.reply is None:
-            self._has_chosen &= not self._unheard  # the next call asks them again
+            if self._unheard:
+                self._has_chosen = False  # so that the next `choose` asks them again
             self._search()
-            whys = [self._failures[address] for address in self.addresses if address in self._failures]
-            if len(whys) + len(self._guides) > 1 and whys and not self._turned_away:
-                named = f" that {min(self._guides)} names" if self._guides else ""
-                self.why = f"found no leader among the controllers{named}: {'; '.join(whys)}"
-            while self.wrong_servers:
-                await self._follow(self.wrong_servers.popitem()[0])
+            self._explain_failures()
+            while self.wrong_servers:  # a peer of a shard group can name the controllers
+                address, _ = self.wrong_servers.popitem()
+                await self._follow(address)
         return attempt
+
+    def _explain_failures(self) -> None:
+        """List the failure of each address in `why`, if the last failure alone does not tell the whole story."""
+        reasons = [self._failures[address] for address in self.addresses if address in self._failures]
+        involves_several_peers = len(reasons) + len(self._guides) > 1
+        if reasons and involves_several_peers and not self._turned_away:  # `refusal` reports those
+            named_by = f" that {min(self._guides)} names" if self._guides else ""
+            self.why = f"found no leader among the controllers{named_by}: {'; '.join(reasons)}"
 
     async def answer(self, request: _Request, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
         """See `GroupCaller.answer`."""
@@ -234,24 +242,27 @@ class ControllerCaller(GroupCaller):
         return found
 
     async def choose(self, deadline_s: float | None) -> None:
-        """Before a call that old controllers would answer, too: find the newest, unless that was done. Those that have
-        not told its epoch are left out, or they would get the repeats of a call; the leader names the right ones. Raises
-        `Unavailable` if new ones answer, but have no leader until the deadline."""
+        """Find the newest controllers, unless that was done. Call it before a request that old ones would answer, too.
+
+        Raises `Unavailable` if new ones answer, but have no leader until the deadline."""
         self._old_s = FRESH_S  # no router looks for such a caller
-        is_lost = self._is_unsure or bool(self.peers())  # other peers may name old controllers and new ones
-        if self._has_chosen or (len(self.addresses) + len(self._unheard) == 1 and not is_lost):
+        may_find_others = self._is_unsure or bool(self.peers())  # other peers may name old controllers and new ones
+        has_no_choice = len(self.addresses) + len(self._unheard) == 1 and not may_find_others
+        if self._has_chosen or has_no_choice:
             return
         limit_s = inf if deadline_s is None else deadline_s
         with trio.move_on_after(limit_s) as scope:
-            if await self.look(min(ALL_S, limit_s / 2)) is None and (self.epoch or is_lost):
+            routing = await self.look(min(ALL_S, limit_s / 2))
+            # An epoch above 0 shows a rebuild. With no sign of old controllers, the request itself can wait for a leader.
+            if routing is None and (self.epoch or may_find_others):
                 await self.first_routing(ALL_S)
-        if scope.cancelled_caught and (self.epoch or is_lost):
+        if scope.cancelled_caught and (self.epoch or may_find_others):
             raise self._timed_out(Unavailable, deadline_s)
-        old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch} - {
-            self.likely_leader
-        }
-        self._unheard = tuple(sorted({*self._unheard, *old} - self._epochs.keys()))
-        self._drop(old)
+        # Drop all that have not told the newest epoch, or they would get a call's repeats. The leader names the right ones.
+        maybe_old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch}
+        maybe_old.discard(self.likely_leader)
+        self._unheard = tuple(sorted({*self._unheard, *maybe_old} - self._epochs.keys()))
+        self._drop(maybe_old)
         self._has_chosen = True
 
     def _search(self) -> None:

@@ -175,21 +175,25 @@ class ClientCore:
         try:
             with _until(limit, began) as scope:
                 shard = await finder.start()
-                if limit and begun is None and scope.cancel_called:  # not sent is better than `Maybe`
+                # If the deadline is over already, end here: a write that is not sent raises `Unavailable`, not `Maybe`.
+                if limit and begun is None and scope.cancel_called:
                     await trio.lowlevel.checkpoint()
                 if write is None:
                     if self._session is not None:
                         session = session or self._session.of(shard)
                         while not await session.enter(finder, urgent=self._is_urgent):
+                            # Its window is blocked by a write whose caller may be paused, and nobody waits for those.
                             session = self._session.spare(shard)
                     write = Write(command, data, session, self._resend)
                     write.begin()
-                write.may_stall = False
+                write.may_stall = False  # the loop has it now, so other writes may wait for it
                 while True:
                     group = await finder.group() if begun is None else begun.group
+                    # Urgent writes, such as a lock's renewal, skip the line. A `begun` one is sent already.
                     if group.is_crowded and not self._is_urgent and begun is None:
                         await group.wait_turn(in_session=write.session is not None)
-                    reply, begun = await write.attempt(group, begun), None
+                    reply = await write.attempt(group, begun)
+                    begun = None
                     if reply is None:
                         await finder.silent(group)
                     elif reply.code is Code.WRONG_GROUP:
@@ -198,9 +202,11 @@ class ClientCore:
                         finder.served(group)
                         answered = True
                         return write.finish(reply, decode)
+            # Only the deadline leads here.
             uncertain = write is not None and write.uncertain
             raise finder.timeout(limit, Maybe if uncertain else Unavailable)
         except Refused as refused:
+            # A refusal says nothing about earlier attempts. If the group has answered, `finish` has considered them.
             if write is not None and write.uncertain and not answered:
                 raise after_a_lost_reply(refused) from refused
             raise

@@ -289,16 +289,17 @@ class FirstAttempts:
         try:
             for request, size in zip(requests, sizes, strict=True):
                 in_flight = request._in_flight = self.client._in_flight[request._group.gid]
-                if not (in_flight.enter_outside(request, size) and request.prepare()):
-                    _give_up(requests)
+                is_ready = in_flight.enter_outside(request, size) and request.prepare()
+                if not is_ready:
+                    _give_up(requests)  # nothing is sent yet: free the places that the earlier ones have taken
                     return False
             await self.driver.make([request._call for request in requests], type(requests[0]) is WriteRequest)
             now = self.driver.now()
             for request in requests:
                 if request.settle(now):
-                    request.leave()
+                    request.leave()  # the others keep their places for `go_on`
             await then()
-        except BaseException:  # tidy: it is raised again
+        except BaseException:  # tidy: it is raised again. Ctrl-C or a cancellation must leave no place taken.
             _give_up(requests)
             raise
         return True

@@ -253,33 +253,46 @@ class GroupCaller:
 
         Raises `Refused` if no peer accepts the token. This attempt has no effect then, but an earlier one may have.
         """
-        server, began = (self.likely_leader, trio.current_time()) if begun is None else (begun.server, begun.began)
-        if began >= self._forget_at:
-            self.denied, self._forget_at = {}, float("inf")
-        free = late_s is not None
-        late_s = self._trips[method].late_s if late_s is None else late_s
+        if begun is None:
+            server = self.likely_leader
+            began = trio.current_time()
+        else:
+            server = begun.server
+            began = begun.began
+        if began >= self._forget_at:  # the peers that denied the token may have been restarted since
+            self.denied = {}
+            self._forget_at = inf
+        may_take_any_time = late_s is not None
+        if late_s is None:
+            late_s = self._trips[method].late_s
         timeout_s = max(timeout_s, 2 * late_s)
-        request = _Request(method, args, late_s, free, began + timeout_s)
+        request = _Request(method, args, late_s, may_take_any_time, began + timeout_s)
         attempt = None
-        if not free:
+        if not may_take_any_time:
             self._attempts += 1
-            self.is_crowded = self.is_crowded or self._attempts >= ATTEMPTS_AT_ONCE
+            if self._attempts >= ATTEMPTS_AT_ONCE:
+                self.is_crowded = True
         try:
+            # A write's last argument is its command. A large one is sent once: it may be late only because of its size.
             if not repeatable or (args and type(args[-1]) is bytes and len(args[-1]) > REPEATED_BYTES_MAX):
                 attempt = await self.answer(request, server, began, self._first(request, server, timeout_s, begun))
             else:
                 attempt = await self._repeating(request, server, began, begun)
         finally:
-            if not free:
+            if not may_take_any_time:
                 self._attempts -= 1
-                self.is_crowded = self.is_crowded and self._wake_next()
+                if self.is_crowded:  # it stays so until the line is empty, so no new call overtakes one that waits
+                    self.is_crowded = self._wake_next()
             waited_s = trio.current_time() - began
-            if attempt is None:
+            if attempt is None:  # cancelled
                 self.gave_up(server, began, waited_s)
-            if (attempt is None or attempt.timed_out) and waited_s > ATTEMPT_S - 1e-6:
+            # A long wait in vain earns a repeat. Otherwise a client that has used all its repeats could only wait.
+            waited_in_vain = attempt is None or attempt.timed_out
+            if waited_in_vain and waited_s > ATTEMPT_S - 1e-6:
                 self._repeats = min(self._repeats + 1, REPEATS_MAX)
         if attempt.reply is None:
             self.why = attempt.why
+            # One peer may not know a new token yet, so all must deny it. And `Refused` promises that nothing was done.
             if attempt.denied and not attempt.uncertain and len(self.denied) >= len(self.addresses):
                 self._forget_at = min(self._forget_at, trio.current_time() + ATTEMPT_S)
                 raise Refused(attempt.why)
@@ -338,47 +351,54 @@ class GroupCaller:
             self.wrong_servers.pop(server, None)
             self.denied.pop(server, None)
             self._turned_away.pop(server, None)
-        except StillOut:
+        except StillOut:  # only late, not failed: `_repeating` goes on waiting
             raise
-        except TooLong as failed:
-            return Attempt([int(Code.REFUSED), str(failed)], False, "")
+        except TooLong as failed:  # another attempt would not help, so it counts as a final reply
+            return Attempt([int(Code.REFUSED), str(failed)], uncertain=False, why="")
         except CallFailed as failed:
-            self._turned_away.pop(server, None)
-            if isinstance(failed, TurnedAway):
-                self._turned_away[server] = failed
-            if isinstance(failed, WrongServer):
-                self.wrong_servers[server] = str(failed)
-            if denied := isinstance(failed, Denied):
-                self.denied[server] = str(failed)
-            self._next_after(server)
-            timed_out = trio.current_time() >= request.until - 1e-6
-            return Attempt(
-                None, failed.sent, str(failed), timed_out=timed_out, unreachable=not timed_out, denied=denied
-            )
+            return self._note_failure(request, server, failed)
         except CodecError as error:
             self._next_after(server)
-            return Attempt(None, True, f"{server} replied in another format: {error}")
+            return Attempt(None, uncertain=True, why=f"{server} replied in another format: {error}")
         code = code_in(answer)
         if code is Code.NOT_LEADER:
-            hint = leader_in(answer)
-            if hint is not None and hint != server:
-                self.likely_leader = hint
-                if hint not in self.addresses:
-                    self.addresses = (*self.addresses, hint)
-            else:
-                self._next_after(server)
-            return Attempt(None, False, f"{server} does not lead group {self.gid}")
+            self._redirect(server, leader_in(answer))
+            return Attempt(None, uncertain=False, why=f"{server} does not lead group {self.gid}")
         if code is Code.LATER:  # it leads, so there is no use in asking another peer
             await trio.sleep(BUSY_S * self._rng.uniform(0.5, 1.0))
-            return Attempt(None, False, f"{server} has too much to do")
+            return Attempt(None, uncertain=False, why=f"{server} has too much to do")
         if code is Code.MAYBE:
             self._next_after(server)
-            return Attempt(None, True, f"{server}: {reason_in(answer)}")
+            return Attempt(None, uncertain=True, why=f"{server}: {reason_in(answer)}")
         now = trio.current_time()
         self.replied(server, request.method, now, now - began)
         if code is Code.NOT_YET:
             self._next_after(server)  # this peer is behind, perhaps for long: it may be cut off from the others
         return Attempt(answer, False, "")
+
+    def _note_failure(self, request: _Request, server: str, failed: CallFailed) -> Attempt:
+        """Record why a peer has not replied, turn to the next peer, and return the outcome."""
+        self._turned_away.pop(server, None)
+        if isinstance(failed, TurnedAway):
+            self._turned_away[server] = failed
+        if isinstance(failed, WrongServer):
+            self.wrong_servers[server] = str(failed)
+        if denied := isinstance(failed, Denied):
+            self.denied[server] = str(failed)
+        self._next_after(server)
+        timed_out = trio.current_time() >= request.until - 1e-6
+        return Attempt(
+            None, uncertain=failed.sent, why=str(failed), timed_out=timed_out, unreachable=not timed_out, denied=denied
+        )
+
+    def _redirect(self, server: str, leader: str | None) -> None:
+        """Turn to the leader that `server` has named, or to the next peer if it knows no other leader."""
+        if leader is None or leader == server:
+            self._next_after(server)
+            return
+        self.likely_leader = leader
+        if leader not in self.addresses:
+            self.addresses = (*self.addresses, leader)
 
     def may_repeat(self) -> bool:
         """Whether one more request may be repeated now. If so, it is counted."""
@@ -422,28 +442,33 @@ class GroupCaller:
 
         A step of a move is made again after its deadline, so the deadline does not end an attempt whose bytes still move.
         """
-        failures, uncertain, since = 0, False, trio.current_time()
-        until = float("inf") if deadline_s is None else trio.current_time() + deadline_s
+        failures = 0
+        uncertain = False
+        silent_since = trio.current_time()
+        until = inf if deadline_s is None else trio.current_time() + deadline_s
         with trio.move_on_at(until) as scope:
             while True:
                 if self.is_moving and method in _STEPS_OF_MOVES:
-                    scope.deadline, attempt_s = float("inf"), min(attempt_s, until - trio.current_time())
-                # If the deadline ends this attempt, the request may still be on its way.
-                before, uncertain = uncertain, True
+                    # Leave the deadline to the attempt's timeout, which does not end it while its bytes move.
+                    attempt_s = min(attempt_s, until - trio.current_time())
+                    scope.deadline = inf
+                was_uncertain = uncertain
+                uncertain = True  # if the deadline ends this attempt, the request may still be on its way
                 try:
                     attempt = await self.attempt(method, args, attempt_s, repeatable=True, late_s=late_s)
                 except Refused as refused:
-                    if effect and before:
+                    if effect and was_uncertain:
                         raise after_a_lost_reply(refused) from refused
                     raise
                 if attempt.reply is not None:
                     return attempt.reply
-                uncertain, scope.deadline = before or attempt.uncertain, until
+                uncertain = was_uncertain or attempt.uncertain
+                scope.deadline = until
                 failures += 1
-                if late_s is not None and attempt.timed_out:  # the request may take any time
-                    since = trio.current_time()
+                if late_s is not None and attempt.timed_out:  # the request may take any time, so that is no silence
+                    silent_since = trio.current_time()
                 elif self.waits is not None:
-                    self.waits.warn(f"group {self.gid} is silent: {self.why}", self.refusal(), since)
+                    self.waits.warn(f"group {self.gid} is silent: {self.why}", self.refusal(), silent_since)
                 attempt_s = next_attempt_s(attempt_s, attempt)
                 await trio.sleep(self.pause(failures))
         raise self._timed_out(Maybe if effect and uncertain else Unavailable, deadline_s)
@@ -509,36 +534,53 @@ class _RepeatedRequest:
 
         nursery.start_soon(wait)
 
+    def _repeat(self, nursery: trio.Nursery, server: str) -> str:
+        """Send the request to `server` and to the likely leader, if a repeat is allowed. Return whose turn is next."""
+        caller = self._caller
+        if not self._request.free:
+            if self._is_moving():  # the link is slow, but has lost nothing
+                return server
+            # A peer that holds the request for a page does not get it again, so its turn uses up no repeat.
+            if server not in self._holding and not caller.may_repeat():
+                return server
+        self._send(nursery, server)
+        if caller.likely_leader != server and caller.likely_leader not in self._gone:
+            self._send(nursery, caller.likely_leader)
+        return caller.other_than(server)
+
     async def _first_answer(self, nursery: trio.Nursery, server: str) -> Attempt:
-        caller, request = self._caller, self._request
-        due, gap_s, maybe = trio.current_time(), request.late_s, False
+        """Repeat the request until a leader replies, no peer can be reached, or all requests have failed."""
+        caller = self._caller
+        request = self._request
+        repeat_at = trio.current_time()
+        gap_s = request.late_s
+        uncertain = False
         while True:
-            if due >= request.until:
-                due = float("inf")  # send no more; the requests that are waiting end by themselves
-            elif due <= trio.current_time():
-                if request.free or (not self._is_moving() and (server in self._holding or caller.may_repeat())):
-                    self._send(nursery, server)
-                    if caller.likely_leader != server and caller.likely_leader not in self._gone:
-                        self._send(nursery, caller.likely_leader)
-                    server = caller.other_than(server)
-                due, gap_s = due + gap_s, 1.25 * gap_s
-            with trio.move_on_at(due):
-                answered, attempt = await self._next.receive()
+            if repeat_at >= request.until:
+                repeat_at = inf  # send no more; the requests that are waiting end by themselves
+            elif repeat_at <= trio.current_time():
+                server = self._repeat(nursery, server)
+                repeat_at += gap_s
+                gap_s *= 1.25
+            with trio.move_on_at(repeat_at):
+                peer, attempt = await self._next.receive()
                 self._out -= 1
-                self._holding.discard(answered)
+                self._holding.discard(peer)
                 if attempt.reply is not None:
-                    caller.likely_leader = answered
-                    return replace(attempt, uncertain=maybe or self._out > 0)
-                maybe |= attempt.uncertain
+                    caller.likely_leader = peer
+                    # A request that is still out may take effect, whatever this reply says.
+                    return replace(attempt, uncertain=uncertain or self._out > 0)
+                uncertain |= attempt.uncertain
                 if attempt.unreachable:
-                    self._gone.add(answered)
+                    self._gone.add(peer)
                     if self._gone >= set(caller.addresses):  # more requests would only delay the end of this attempt
                         if attempt.denied and self._out:  # wait, to know for sure that none has taken effect
-                            due = float("inf")
+                            repeat_at = inf
                             continue
-                        return replace(attempt, uncertain=maybe or self._out > 0)
-                sent = self._sent.get(caller.likely_leader, float("-inf"))
-                if not attempt.timed_out and trio.current_time() - sent > request.late_s:
+                        return replace(attempt, uncertain=uncertain or self._out > 0)
+                # The failure may have changed the likely leader. Ask that peer at once, unless it was just asked.
+                leader_asked_at = self._sent.get(caller.likely_leader, -inf)
+                if not attempt.timed_out and trio.current_time() - leader_asked_at > request.late_s:
                     self._send(nursery, caller.likely_leader)
                 elif not self._out:
-                    return replace(attempt, uncertain=maybe)
+                    return replace(attempt, uncertain=uncertain)

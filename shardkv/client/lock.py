@@ -449,28 +449,35 @@ class _Hold:
         while True:
             refusal = ""
             try:
-                if self._deadline_s != 0:
+                if self._deadline_s != 0:  # a deadline of 0 tries once, and waits for nobody
                     await self._wait_in_queue()
                 asked = _now()
-                token: int | None = await self._try()
+                token: int | None = await self._try()  # 0: somebody else has the lock. None, below: the try has failed
+                # The lock's time counts from `asked`. After a slow answer, too little of it is left for a renewal.
                 if token and asked.age_s() > self._sure_s / 2:
                     asked = _now()
-                    token = token if await self._prolong(token) else None
+                    if not await self._prolong(token):
+                        token = None
             except (Maybe, Unavailable) as error:
-                self._why, token = str(error).removesuffix(_ADVICE), None
+                token = None
+                self._why = str(error).removesuffix(_ADVICE)  # that advice is for a program's own writes
                 refusal = error._refusal
             if token and asked.age_s() < self._sure_s:
-                self.token, self._asked, self._place = token, asked, None
+                self.token = token
+                self._asked = asked
+                self._place = None
                 repeats_calls.set(False)
                 return
-            if token != 0:
-                self._why = self._why if token is None else "they answer too slowly for its ttl"
-                if repeats_calls.get():
+            is_held_by_another = token == 0
+            if not is_held_by_another:
+                if token is not None:
+                    self._why = "they answer too slowly for its ttl"
+                if repeats_calls.get():  # without a deadline, no error would ever tell the cause
                     self._client._router.waits.warn(f"the lock {self._key!r:.60} is not given: {self._why}", refusal)
                 await trio.sleep(RETRY_S)
             elif self._deadline_s == 0:
                 raise self._timeout()
-            elif self._place is None:
+            elif self._place is None:  # the leader has no queue in which the next round could wait
                 await self._freed()
 
     async def _wait_in_queue(self) -> None:

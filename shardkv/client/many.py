@@ -143,28 +143,26 @@ async def write_many(
 
 
 def report_failures(call: str, found: Mapping[K, int | KvError], *, check: bool) -> None:
-    """If a key has failed, raise with `check`, and otherwise log a warning. `Unavailable` and `Refused` say that nothing was
-    written, so they are raised only if that is true of all keys."""
-    if set(map(type, found.values())) <= {int}:
+    """Report the keys that have failed, if any: raise with `check`, and otherwise log a warning."""
+    if set(map(type, found.values())) <= {int}:  # each key has a version
         return
-    failed = {key: error for key, error in found.items() if isinstance(error, KvError)}
-    key, error = next(iter(failed.items()))
-    written, unknown = len(found) - len(failed), sum(isinstance(one, Maybe) for one in failed.values())
+    errors = {key: error for key, error in found.items() if isinstance(error, KvError)}
+    first_key, first_error = next(iter(errors.items()))
+    unknown = [error for error in errors.values() if isinstance(error, Maybe)]
+    written = len(found) - len(errors)
+    unwritten = len(errors) - len(unknown)
     verb = "deleted" if call == "delete_many" else "written"
-    counts = (
-        f"of {len(found)} keys, {written} were {verb}, {unknown} may have been, and {len(failed) - unknown} were not"
-    )
+    counts = f"of {len(found)} keys, {written} were {verb}, {len(unknown)} may have been, and {unwritten} were not"
     if not check:
         import logging  # slow to load, and rarely needed
 
-        logging.getLogger("shardkv").warning("shardkv: %s: %s (check=True would raise): %s", call, counts, error)
-        for one in failed.values():
-            if isinstance(one, Maybe):
-                _advise(one)
-    elif written or unknown:
-        raise Maybe(f"{counts}; {key!r:.60}: {error}{_ADVICE}") from error
+        logging.getLogger("shardkv").warning("shardkv: %s: %s (check=True would raise): %s", call, counts, first_error)
+        for error in unknown:  # the program gets them as results
+            _advise(error)
+    elif written or unknown:  # `Unavailable` and `Refused` would say that nothing was written
+        raise Maybe(f"{counts}; {first_key!r:.60}: {first_error}{_ADVICE}") from first_error
     else:
-        raise error
+        raise first_error
 
 
 # --- batches ---------------------------------------------------------------------------------------------------------
@@ -237,32 +235,37 @@ class _Batches(Generic[T]):
         return self._found
 
     async def _in_caller(self, keys: Sequence[bytes]) -> bool:
-        """False if nothing was done."""
+        """Do the call with first attempts. Return False, with nothing done, unless all batches can leave at once."""
         first = self._client._runtime.first
         if first is None or not self._shard_count or len(keys) > CALLER_KEYS:
             return False
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
         self._sort(keys, by_shard)
-        batches = [batch for some in self._by_group(by_shard).values() for batch in self._divide(some)]
+        batches: list[_Batch] = []
+        for shards_of_group in self._by_group(by_shard).values():
+            batches += self._divide(shards_of_group)
         if not all(map(self._is_small, batches)):
             return False
         requests = [self._request(first, batch) for batch in batches]
+        sizes = [*map(self._size, batches)]
+        return await first.together(requests, sizes, partial(self._after_first_attempts, batches, requests))
 
-        async def take() -> None:
-            left = []
-            for batch, request in zip(batches, requests, strict=True):
-                tried = batch._replace(request=request)
-                left += await self._or_failed(self._send, tried) if request.is_over else [tried]
-            groups: defaultdict[int, list[_Batch]] = defaultdict(list)
-            for batch in sorted(
-                left, key=lambda batch: batch.request is None
-            ):  # those that are on their way do not wait
-                groups[self._owner(batch.shard)].append(batch)
-            if groups:
-                rest = partial(call_each, groups, lambda gid: self._finish(groups[gid]), at_once=len(groups))
-                await going_on(self._client._runtime.run, rest)
-
-        return await first.together(requests, [*map(self._size, batches)], take)
+    async def _after_first_attempts(self, batches: list[_Batch], requests: list[Request[Any]]) -> None:
+        """Store the results that have come, and finish the other batches in the client's loop."""
+        unfinished: list[_Batch] = []
+        for batch, request in zip(batches, requests, strict=True):
+            tried = batch._replace(request=request)
+            if request.is_over:  # `_send` only decodes the reply then, so it needs no loop
+                unfinished += await self._or_failed(self._send, tried)
+            else:
+                unfinished.append(tried)
+        unfinished.sort(key=lambda batch: batch.request is None)  # those on their way must not wait behind new ones
+        by_group: defaultdict[int, list[_Batch]] = defaultdict(list)
+        for batch in unfinished:
+            by_group[self._owner(batch.shard)].append(batch)
+        if by_group:
+            finish = partial(call_each, by_group, lambda gid: self._finish(by_group[gid]), at_once=len(by_group))
+            await going_on(self._client._runtime.run, finish)
 
     def _is_small(self, batch: _Batch) -> bool:
         """Whether it is worth the time to make its `_request`."""
@@ -454,23 +457,27 @@ class _Gets(_Batches[Versioned | None]):
         shard, keys, moved, request, _ = batch
         in_flight = self._client._in_flight[self._owner(shard)]
         if moved or len(keys) == 1:  # unlike GET_MANY, a GET follows a shard that moves, and waits for it
-            found = get_result(await request.go_on()) if request else await self._client._get(keys[0], self._limit)
-            self._found[keys[0]] = found
-            if found is not None:
-                in_flight.learn_size(len(found.value))
-            return self._parts(keys[1:], self._most())
+            row = get_result(await request.go_on()) if request else await self._client._get(keys[0], self._limit)
+            self._found[keys[0]] = row
+            if row is not None:
+                in_flight.learn_size(len(row.value))
+            return self._parts(keys[1:], self._most())  # the router now knows where their shard is
         reply = await (request.go_on() if request else self._client._read(Method.GET_MANY, [keys], shard, self._limit))
-        later, elsewhere, size = [], [], 0
+        postponed: list[bytes] = []
+        elsewhere: list[bytes] = []
+        size_bytes = 0
         for key, result in zip(keys, read_result(reply, partial(gets_of, len(keys))), strict=True):
             if not isinstance(result, Code):
                 self._found[key] = result
-                size += 0 if result is None else len(result.value)
-            elif result is Code.LATER and key is not keys[0]:
-                later.append(key)
-            else:
+                if result is not None:
+                    size_bytes += len(result.value)
+            elif result is Code.LATER and key is not keys[0]:  # usually the reply was full
+                postponed.append(key)
+            else:  # its shard has moved. A postponed first key gets a GET too, so that each round makes progress
                 elsewhere.append(key)
-        in_flight.learn_size(size)
-        return [*self._parts(later, len(keys) - len(later)), *self._by_shard(elsewhere)]
+        in_flight.learn_size(size_bytes)
+        keys_per_reply = len(keys) - len(postponed)
+        return [*self._parts(postponed, keys_per_reply), *self._by_shard(elsewhere)]
 
     def _failed(self, batch: _Batch, error: KvError) -> list[_Batch]:
         """Meanwhile the client may have learned that some of the shards are not in the silent group."""

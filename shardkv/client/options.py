@@ -62,29 +62,43 @@ def find_token(
     """The token that this process should use, with its certificate authority; see `Options`. The arguments are the
     cluster's directory, the token and the authority, if the caller has named them. Raises `ValueError`."""
     folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_FOLDER)
-    if text is not None:
-        token = Token.parse(text) if text else None
-    elif text := _Unshown(os.environ.get("SHARDKV_TOKEN", "")):
-        try:
-            token = Token.parse(text)
-        except ValueError as error:
-            raise ValueError(f"SHARDKV_TOKEN: {error}") from None
+    if text is None:
+        token = _default_token(folder)
     else:
-        try:
-            token = Token.parse(_Unshown(read_text(folder / TOKEN_FILE, TOKEN_FILE_BYTES)))
-        except OSError:
-            token = None
-        except ValueError as error:
-            raise ValueError(f"{folder / TOKEN_FILE}: {error}") from None
+        token = Token.parse(text) if text else None  # "" asks for no token
     if ca is None:
-        ca = os.environ.get("SHARDKV_CA") or (folder / CA_FILE if os.path.lexists(folder / CA_FILE) else "")
+        ca = _default_ca(folder)
     if token is None or not ca:
         return token
     try:
-        caller_context(path := user_path(ca).absolute())
+        path = user_path(ca).absolute()
+        caller_context(path)  # to report a bad file now, and not at the first connection
     except ValueError as error:
-        raise ValueError(without_tokens(str(error))) from None
+        raise ValueError(without_tokens(str(error))) from None  # a token may have been given as the path
     return replace(token, ca=path)
+
+
+def _default_token(folder: Path) -> Token | None:
+    """Read the token from SHARDKV_TOKEN, or else from the cluster's directory. A `ValueError` names its source."""
+    if text := _Unshown(os.environ.get("SHARDKV_TOKEN", "")):
+        try:
+            return Token.parse(text)
+        except ValueError as error:
+            raise ValueError(f"SHARDKV_TOKEN: {error}") from None
+    try:
+        return Token.parse(_Unshown(read_text(folder / TOKEN_FILE, TOKEN_FILE_BYTES)))
+    except OSError:  # the file is optional, and so is the directory
+        return None
+    except ValueError as error:
+        raise ValueError(f"{folder / TOKEN_FILE}: {error}") from None
+
+
+def _default_ca(folder: Path) -> str | Path:
+    """Return the authority's file from SHARDKV_CA, or else from the cluster's directory; "" if there is none."""
+    if named := os.environ.get("SHARDKV_CA"):
+        return named
+    # A broken link counts as a file, and so is an error. With "", any certificate would be accepted.
+    return folder / CA_FILE if os.path.lexists(folder / CA_FILE) else ""
 
 
 def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
@@ -94,14 +108,16 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
     folder = None
     try:
         addresses = where if isinstance(where, Contacts) else address_list(where)
-    except ValueError:
+    except ValueError:  # no address, so it may be the cluster's directory
         if not isinstance(where, str | os.PathLike):
             raise
         folder = user_path(where)
-        if isinstance(where, str) and ":" in where and "/" not in where and not folder.exists():
-            raise
+        looks_like_address = isinstance(where, str) and ":" in where and "/" not in where
+        if looks_like_address and not folder.exists():
+            raise  # say what is wrong with the address, and not that a directory is missing
         addresses, cluster = read_contact(folder)
         options = {**options, "cluster": cluster}
     if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
+        # With None instead of "", `connect` would look for an authority again, without knowing this directory.
         options = {**options, "token": _Unshown(token.text), "ca": token.ca or ""}
     return addresses, options

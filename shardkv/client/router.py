@@ -238,13 +238,17 @@ class Router:
             self._asking, self._asked = None, trio.Event()
 
     def _take(self, routing: Routing) -> None:
-        if self._routing is not None and routing.age < self._routing.age:
+        """Adopt a configuration unless a newer one is known, and drop the hints that it outdates."""
+        known = self._routing
+        if known is None:
+            if self._look is not None:  # the regular looks begin with the first configuration
+                self.look_at = trio.current_time() + FRESH_S
+        elif routing.age < known.age:
             return
-        if self._routing is not None and routing._epoch > self._routing._epoch:
+        elif routing._epoch > known._epoch:  # numbers from before a rebuild cannot be compared with the new ones
             self._hints = {}
-        if self._routing is None and self._look is not None:
-            self.look_at = trio.current_time() + FRESH_S
         self._routing = routing
+        # A hint stays while it is ahead of the configuration. For its group's addresses, the controllers' word counts.
         self._hints = {
             shard: hint._replace(addresses=routing.addresses.get(hint.gid or 0) or hint.addresses)
             for shard, hint in self._hints.items()

@@ -81,24 +81,33 @@ class _Merge:
     """The wanted pages that were read. They stay here if their step fails or is cancelled."""
 
     def next(self) -> _Merge:
-        """When all wanted pages have arrived: sort the rows that come before any page that is not read yet."""
+        """Merge the rows that no unread page can precede, and return the new state. All wanted pages must have arrived."""
         held = self.held.copy()
         for shard in self.wanted:
             page, after = self.arrived[shard]
-            held[shard] = _Held(held[shard].rows + page if shard in held else page, after, len(page) // 2)
-        most = max(MERGE_ROWS // len(held), SHARD_ROWS)
-        ends = [some[most].key if len(some) > most else after for some, after, _ in held.values()]
-        end = min((key for key in ends if key is not None), default=None)
-        rows: list[Row] = []
-        rest: dict[int, _Held] = {}
-        for shard, (some, after, low) in held.items():
-            count = len(some) if end is None else bisect_left(some, end, key=_KEY)
-            rows += some[:count]
-            if count < len(some) or after is not None:
-                rest[shard] = _Held(some[count:] if count else some, after, low)
-        rows.sort(key=_KEY)
-        left = None if self.left is None else max(self.left - len(rows), 0)
-        return _Merge(_wanted(rest, end, left), left, rest, deque(rows[: self.left]))
+            unmerged = held[shard].rows + page if shard in held else page
+            held[shard] = _Held(unmerged, after, len(page) // 2)
+        end = _end_of_step(held)
+        merged: list[Row] = []
+        still_held: dict[int, _Held] = {}
+        for shard, (rows, after, low) in held.items():
+            count = len(rows) if end is None else bisect_left(rows, end, key=_KEY)
+            merged += rows[:count]
+            has_more = count < len(rows) or after is not None
+            if has_more:
+                still_held[shard] = _Held(rows[count:] if count else rows, after, low)  # a slice would copy them
+        merged.sort(key=_KEY)
+        left = None if self.left is None else max(self.left - len(merged), 0)
+        return _Merge(_wanted(still_held, end, left), left, still_held, deque(merged[: self.left]))
+
+
+def _end_of_step(held: dict[int, _Held]) -> bytes | None:
+    """Return the key before which a step may merge, or None if it may merge all rows.
+
+    Each shard sets a bound: the end of its share of `MERGE_ROWS`, or else the start of its next page."""
+    share = max(MERGE_ROWS // len(held), SHARD_ROWS)
+    bounds = [rows[share].key if len(rows) > share else after for rows, after, _ in held.values()]
+    return min((key for key in bounds if key is not None), default=None)
 
 
 def _wanted(held: dict[int, _Held], end: bytes | None, left: int | None) -> dict[int, bytes]:
@@ -153,54 +162,51 @@ class Scan:
         client = self._client
         if self._limit == 0:
             raise StopAsyncIteration
-        if not self._merges:
+        if not self._merges:  # the first step wants a page of each shard
             count = client._router.shard_count or await client._runtime.run(partial(client._shards, self._deadline))
             self._merges.setdefault(0, _Merge(dict.fromkeys(range(count), self._start), self._limit))
         number, merge = max(self._merges.copy().items())
         if merge.rows:
             self._rows = merge.rows
-        elif merge.left == 0 or not (merge.wanted or merge.held):
+        elif merge.left == 0 or not (merge.wanted or merge.held):  # the limit is reached, or all shards are used up
             raise StopAsyncIteration
         elif missing := {shard: start for shard, start in merge.wanted.items() if shard not in merge.arrived}:
             # The loop decodes each page when it comes. For several full ones, that saves more than the way there costs.
-            if (merge.held and len(missing) > 1) or not await self._read_in_caller(merge, missing):
+            loop_is_faster = bool(merge.held) and len(missing) > 1
+            if loop_is_faster or not await self._read_in_caller(merge, missing):
                 await client._runtime.run(partial(self._read_in_loop, merge, missing))
         else:
+            # Add before removing, so that Ctrl-C in between loses nothing. If another caller was faster, its state counts.
             self._merges.setdefault(number + 1, merge.next())
             self._merges.pop(number, None)
 
     async def _read_in_caller(self, merge: _Merge, wanted: dict[int, bytes]) -> bool:
-        """As `_read_in_loop`, with first attempts. False if nothing was done."""
-        client, first = self._client, self._client._runtime.first
+        """Read these pages with first attempts. Return False, with nothing done, unless all requests can leave at once."""
+        client = self._client
+        first = client._runtime.first
         if first is None or len(wanted) > CALLS_AT_ONCE or not client._router.shard_count:
             return False
         limit = client._deadline(self._deadline)
-        in_flight, began = (
-            {shard: client._in_flight[client._router.owner(shard)] for shard in wanted},
-            first.driver.now(),
-        )
-        requests = {
-            shard: ReadRequest(
-                first,
-                Method.SCAN,
-                page_args(shard, start, self._stop, self._most_rows(merge), in_flight[shard]),
-                shard,
-                limit,
-            )
-            for shard, start in wanted.items()
-        }
+        in_flight = {shard: client._in_flight[client._router.owner(shard)] for shard in wanted}
+        began = first.driver.now()
+        requests: dict[int, ReadRequest] = {}
+        for shard, start in wanted.items():
+            args = page_args(shard, start, self._stop, self._most_rows(merge), in_flight[shard])
+            requests[shard] = ReadRequest(first, Method.SCAN, args, shard, limit)
 
-        async def one(shard: int) -> None:
+        async def store_page(shard: int) -> None:
             reply = await requests[shard].go_on()
             merge.arrived[shard] = page_in(reply, in_flight[shard], first.driver.now() - began)
 
-        async def take() -> None:
-            for shard in [shard for shard, request in requests.items() if request.is_over]:
-                await one(shard)
-            if left := [shard for shard, request in requests.items() if not request.is_over]:
-                await going_on(client._runtime.run, partial(_each, left, one))
+        async def store_all() -> None:
+            answered = [shard for shard, request in requests.items() if request.is_over]
+            for shard in answered:  # they wait for nothing, so they need no loop
+                await store_page(shard)
+            if unanswered := [shard for shard, request in requests.items() if not request.is_over]:
+                await going_on(client._runtime.run, partial(_each, unanswered, store_page))
 
-        return await first.together([*requests.values()], [None] * len(requests), take)
+        unknown_sizes = [None] * len(requests)
+        return await first.together([*requests.values()], unknown_sizes, store_all)
 
     async def _read_in_loop(self, merge: _Merge, wanted: dict[int, bytes]) -> None:
         """Read these pages. If reading a page fails, it stays wanted."""

@@ -312,18 +312,19 @@ class Watch:
             await self._compare(shard, shard.comparing)
             return
         answer = await (self._wait(shard) if shard.may_wait else self._ask(shard))
-        if answer is None or not self._is_current(shard):
+        if answer is None or not self._is_current(shard):  # `_fill` asks again; after a reset, for a new `_Shard`
             return
         if isinstance(answer, Changes):
             self._take(shard, answer)
-            if not (shard.may_wait or answer.changes):
+            if not (shard.may_wait or answer.changes):  # CHANGES is answered at once, so this would be a busy loop
                 await trio.sleep(REST_S)
         elif answer.code is not Code.BEHIND:
             raise failure_of(answer)
         elif shard.is_whole and continues(shard.position, present := number_of(answer)):
+            # The peer has forgotten the changes, but the caller's versions are known: read the keys, and compare them.
             shard.comparing = _Pages(self._prefix, present, set(shard.versions))
             await trio.sleep(REST_S if shard.was_read else 0)
-        else:
+        else:  # the caller's versions are unknown, or the shard has lost writes
             self._reset(list(self._shards))
 
     async def _ask(self, shard: _Shard) -> Changes | Reply | None:
