@@ -37,35 +37,50 @@ def decode_puts(data: bytes) -> Transact | None:
     if not data.startswith(_BEGIN) or not data.endswith(_END):
         return None
     major, count, at = read_head(data, len(_BEGIN))
-    if major != 4 or not 0 < count <= MAX_STEPS or data[at : at + 2] != _STEP:
+    if major != 4 or not 0 < count <= MAX_STEPS or data[at : at + 2] != _STEP:  # 4 is CBOR's array
         return None
     steps: list[SetStep] = []
     at += 2
     try:
         while True:
-            first = data[at]
-            if 0x40 <= first < 0x58:
-                begin, at = at + 1, at + first - 0x3F
-            elif first == 0x58:
-                begin, at = at + 2, at + 2 + data[at + 1]
-            elif first == 0x59 and (size := data[at + 1] << 8 | data[at + 2]) <= MAX_KEY_BYTES:
-                begin, at = at + 3, at + 3 + size
+            # A CBOR byte string begins with 0x40 plus a length below 24, with 0x58 and one byte of length, or with 0x59 and
+            # two. That is written out for the key and for the value, to save two calls for each put.
+            key_head = data[at]
+            if 0x40 <= key_head < 0x58:
+                begin = at + 1
+                size = key_head - 0x40
+            elif key_head == 0x58:
+                begin = at + 2
+                size = data[at + 1]
+            elif key_head == 0x59:
+                begin = at + 3
+                size = data[at + 1] << 8 | data[at + 2]
+                if size > MAX_KEY_BYTES:  # the shorter forms cannot exceed it
+                    return None
             else:
                 return None
-            key, first = data[begin:at], data[at]
-            if first == 0x58:
-                begin, at = at + 2, at + 2 + data[at + 1]
-            elif first == 0x59:
-                begin, at = at + 3, at + 3 + (data[at + 1] << 8 | data[at + 2])
-            elif 0x40 <= first < 0x58:
-                begin, at = at + 1, at + first - 0x3F
+            at = begin + size
+            key = data[begin:at]
+
+            value_head = data[at]
+            if value_head == 0x58:
+                begin = at + 2
+                size = data[at + 1]
+            elif value_head == 0x59:
+                begin = at + 3
+                size = data[at + 1] << 8 | data[at + 2]
+            elif 0x40 <= value_head < 0x58:
+                begin = at + 1
+                size = value_head - 0x40
             else:
                 return None
+            at = begin + size
+
             steps.append(tuple.__new__(SetStep, (key, data[begin:at], None)))  # in half the time of the constructor
             if len(steps) == count:
                 return Transact((), tuple(steps)) if at == len(data) - len(_END) else None
-            if data[at : at + 3] != _NEXT:
+            if data[at : at + 3] != _NEXT:  # this value expires, or the next step is no put
                 return None
             at += 3
-    except IndexError:
+    except IndexError:  # a length points beyond the end
         return None

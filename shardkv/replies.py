@@ -253,13 +253,14 @@ def page_of(reply: Reply) -> Page:
     """The OK reply to SCAN, without the keys that have expired."""
     listed, more = reply.fields
     rows: list[Row] = []
-    after: bytes | None = None
+    key: bytes | None = None
     for row in array(listed):
-        after, value, version = row if type(row) is list and len(row) == 3 else _row(row)
+        # The checks of `_row` are written out, so that a valid row costs no call of it.
+        key, value, version = row if type(row) is list and len(row) == 3 else _row(row)
         if (
-            type(after) is type(value) is bytes
+            type(key) is type(value) is bytes
             and type(version) is int
-            and len(after) <= MAX_KEY_BYTES
+            and len(key) <= MAX_KEY_BYTES
             and len(value) <= MAX_VALUE_BYTES
             and 0 < version <= _NUMBER_MAX
         ):
@@ -268,9 +269,9 @@ def page_of(reply: Reply) -> Page:
             _row(row)  # raises, unless the key has expired
     if not _flag(more, "whether more rows follow"):
         return Page(rows, None)
-    if after is None:
+    if key is None:  # the scan would not know where to continue
         raise CodecError("a page without rows says that more follow")
-    return Page(rows, after + b"\0")
+    return Page(rows, key + b"\0")  # directly after the last key, also if that has expired
 
 
 def changes_of(reply: Reply) -> Changes:

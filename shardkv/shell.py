@@ -22,20 +22,32 @@ def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | S
     Pass paths as `Path`: one that begins with a dash gets `./`. If another argument begins with a dash, all arguments come
     last, after `--`. No program can be given a zero byte, so pass such keys in hex.
     """
-    named = []
+    named: list[str] = []
     for name, given in options.items():
-        option = "--" + name.rstrip("_").replace("_", "-")
-        for value in [given] if given is None or isinstance(given, str | bytes | int | os.PathLike) else given:
-            if value is True:
-                named.append(option)
-            elif value is not None and value is not False:
-                text = _text(value)
-                named.append(option + ("=" if text.startswith("-") else " ") + _quoted(text))
+        named += _option_words(name, given)
     texts = [_text(argument) for argument in arguments]
-    plain = [_quoted(text) for text in texts]
-    words = [*named, "--", *plain] if any(text.startswith("-") for text in texts) else [*plain, *named]
+    positional = [_quoted(text) for text in texts]
+    if any(text.startswith("-") for text in texts):  # it would be taken for an option
+        words = [*named, "--", *positional]
+    else:
+        words = [*positional, *named]
     head = [start] if isinstance(start, str) else map(_quoted, start)
     return " ".join([*head, *words]).strip()
+
+
+def _option_words(name: str, given: Word | Sequence[Word] | None) -> list[str]:
+    """Return the shell text for each occurrence of one option of `command`."""
+    option = "--" + name.rstrip("_").replace("_", "-")
+    values = [given] if given is None or isinstance(given, str | bytes | int | os.PathLike) else given
+    words = []
+    for value in values:
+        if value is True:
+            words.append(option)
+        elif value is not None and value is not False:  # 0 and "" are values
+            text = _text(value)
+            separator = "=" if text.startswith("-") else " "  # as a word of its own, it would look like an option
+            words.append(option + separator + _quoted(text))
+    return words
 
 
 def wrapped(text: str, width: int, first: str = "", rest: str = "") -> list[str]:

@@ -82,9 +82,8 @@ def read_file_sizes(path: Path) -> FileSizes:
         page = metas[0][2]
         stream.seek(page)
         metas.append(_read_meta(stream.read(_HEAD_BYTES), 1, file))
-        size = os.fstat(
-            stream.fileno()
-        ).st_size  # read last, because the owner extends the file before it writes a meta page
+        # Read last, because the owner extends the file before it writes a meta page.
+        size = os.fstat(stream.fileno()).st_size
     _, last, _, map_bytes = max(metas)
     return FileSizes(size, (last + 1) * page, map_bytes, page)
 

@@ -144,9 +144,8 @@ def locked_by_others(handle: int, start: int, length: int) -> bool:
         with suppress(OSError):  # there are no such locks here
             found = fcntl.fcntl(handle, fcntl.F_OFD_GETLK, _RANGE.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
             kind, _, _, its_length, _ = _RANGE.unpack(found)
-            return bool(
-                kind != fcntl.F_UNLCK and its_length == 1
-            )  # on NFS, an `flock` shows as a lock of the whole file
+            # On NFS, an `flock` shows as a lock of the whole file.
+            return bool(kind != fcntl.F_UNLCK and its_length == 1)
     return False
 
 

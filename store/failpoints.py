@@ -138,12 +138,14 @@ class _Armed:
 
     def __call__(self) -> None:
         self.point.reached += 1
-        if self.point.reached < self.first or self.times == 0 or self.rng.random() >= self.chance:
+        is_active = self.point.reached >= self.first and self.times != 0  # @N is reached, and *T is not used up
+        if not is_active or self.rng.random() >= self.chance:
             return
         if self.times is not None:
             self.times -= 1
-        for tell in LAST_WORDS if self.action in ("exit", "kill") else ():
-            tell(self.point.name)
+        if self.action in ("exit", "kill"):  # no code runs after these, not even that of `atexit`
+            for tell in LAST_WORDS:
+                tell(self.point.name)
         match self.action:
             case "exit":
                 os._exit(EXIT_CODE)
@@ -157,22 +159,29 @@ class _Armed:
 
 def arm(text: Any, *, try_only: bool = False) -> Failpoint:
     """Set or remove the action of one failpoint. With `try_only`, only check the text. Raises `BadFailpoint`."""
-    found = _SPEC.fullmatch(text.strip()) if isinstance(text, str) else None
-    if found is None:
+    spec = _SPEC.fullmatch(text.strip()) if isinstance(text, str) else None
+    if spec is None:
         raise BadFailpoint(f"{text!r:.80} is not NAME=exit|kill|error|sleep:SECONDS|off, with optional @N, *T and %P")
-    point = FAILPOINTS.get(found["name"])
+    point = FAILPOINTS.get(spec["name"])
     if point is None:
-        raise BadFailpoint(f"there is no failpoint {found['name']!r}")
-    chance = float(found["percent"] or 100) / 100
+        raise BadFailpoint(f"there is no failpoint {spec['name']!r}")
+    chance = float(spec["percent"] or 100) / 100
     if not 0 < chance <= 1:
         raise BadFailpoint(f"{text!r:.80}: a probability must be above 0 and at most 100 percent")
     if try_only:
         return point
-    if found["action"] == "off":
+    if spec["action"] == "off":
         point.set("", None)
         return point
-    action, _, seconds = found["action"].partition(":")
-    times = None if found["times"] is None else int(found["times"])
-    armed = _Armed(point, action, float(seconds or 0), int(found["first"] or 1), times, chance, Random(point.name))
+    action, _, seconds = spec["action"].partition(":")
+    armed = _Armed(
+        point,
+        action,
+        seconds=float(seconds or 0),
+        first=int(spec["first"] or 1),
+        times=None if spec["times"] is None else int(spec["times"]),
+        chance=chance,
+        rng=Random(point.name),  # the same numbers in each run
+    )
     point.set(text.strip().partition("=")[2], armed)
     return point

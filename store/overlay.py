@@ -232,7 +232,8 @@ class Overlay:
         else:
             payload = self._base.get(table, key)
             if payload is not None and len(payload) <= SEEN_BYTES_MAX and len(seen) < SEEN_MAX:
-                seen[key] = payload
+                seen[key] = payload  # it cannot change while this read transaction lasts
+        # A write may follow this read. The undo log then finds here what it has replaced.
         if self.remembers_old and self._old_room > 0:
             layer.old[key] = payload
             self._old_room -= ENTRY_OVERHEAD_BYTES if payload is None else ENTRY_OVERHEAD_BYTES + len(payload)

@@ -79,26 +79,40 @@ def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     that of the keys. `missing_bytes` is what the writers lack for any work (`Writer.missing_bytes`)."""
     if not missing_bytes and not any(space.alarm for space in spaces):
         return ""
-    disk = min(space.disk_free_bytes - space.freed_bytes for space in spaces)
-    room = min(space.map_free_bytes for space in spaces)
-    wanted = max(space.wanted_bytes for space in spaces) + missing_bytes
+    disk_left = min(
+        space.disk_free_bytes - space.freed_bytes for space in spaces
+    )  # without free pages inside the files
+    map_left = min(space.map_free_bytes for space in spaces)
+    wanted = max(space.wanted_bytes for space in spaces)
     if missing_bytes:
-        wanted += len(spaces) * RESERVE_BYTES  # they are refilled first
-    advice = f"its disk has {disk >> 20} MiB left; free at least {-(-wanted >> 20)} MiB there"
+        wanted += missing_bytes + len(spaces) * RESERVE_BYTES  # the reserves are refilled first
+    advice = f"its disk has {disk_left >> 20} MiB left; free at least {_mib_rounded_up(wanted)} MiB there"
     if missing_bytes:
         return f"out of space, not even deletes are accepted: {advice}"
-    if room < disk or not wanted:
-        left = f"its map has {room >> 20} MiB left"
-        return f"short of space, only deletes are accepted: {left}; delete keys, or raise {SETTING}, and start it again"
+    map_is_the_limit = map_left < disk_left or not wanted
+    if map_is_the_limit:
+        advice = f"its map has {map_left >> 20} MiB left; delete keys, or raise {SETTING}, and start it again"
+    else:
+        advice += _advice_to_delete(spaces, disk_left, wanted)
+    return f"short of space, only deletes are accepted: {advice}"
+
+
+def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> str:
+    """Return the clause that offers deleting keys instead of freeing `wanted` bytes, or "" if that would not help."""
     *others, keys = spaces
     live = keys.live_bytes
-    # What may be left of the keys, so that their copy fits on the disk and shrinking gives enough back.
-    rest = min(disk // 2, live + keys.freed_bytes - wanted - SHRINK_BYTES)
-    if not any(space.alarm for space in others) and live > wanted:
-        advice += ", or delete keys"
-    elif 0 < rest < live and disk >= min(live + COPY_SPARE_BYTES, DISK_RESERVE_BYTES // 2):  # deletes need space too
-        advice += f", or delete {-((rest - live) >> 20)} of its {-(-live >> 20)} MiB of keys"
-    return f"short of space, only deletes are accepted: {advice}"
+    if not any(space.alarm for space in others) and live > wanted:  # free pages end only their own database's alarm
+        return ", or delete keys"
+    # Otherwise the file must shrink. So much of the keys may stay that their copy fits, and enough is given back.
+    may_stay = min(disk_left // 2, live + keys.freed_bytes - wanted - SHRINK_BYTES)
+    has_room_to_delete = disk_left >= min(live + COPY_SPARE_BYTES, DISK_RESERVE_BYTES // 2)
+    if 0 < may_stay < live and has_room_to_delete:
+        return f", or delete {_mib_rounded_up(live - may_stay)} of its {_mib_rounded_up(live)} MiB of keys"
+    return ""
+
+
+def _mib_rounded_up(size_bytes: int) -> int:
+    return -(-size_bytes >> 20)
 
 
 class SpaceMonitor:

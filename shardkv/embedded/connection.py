@@ -190,25 +190,29 @@ class Connection(InProcess):
         return decode_reply(reply, 1)
 
     def _hand_off(self, command: KeyCommand, deadline_s: float | None) -> list[Any] | None:
+        """Give a write to the writer thread, and wait for its reply. Return None if the caller must send a request."""
         assert isinstance(self._store, SharedKvServer)
         if self._store._engine._over or self._process != os.getpid() or self._server.is_gone(only_data=True):
-            return None
+            return None  # fenced, forked or deleted: the request raises the right error
         handoff = Handoff(command)
         try:
             if not self._store.hand_off(handoff):
                 return None
             outcome = self._outcome_of(handoff, inf if deadline_s is None else time.monotonic() + deadline_s)
         finally:
+            # Withdraw it unless the writer has it, also after Ctrl-C: it must not take effect after a later write.
             is_withdrawn = handoff.claim()
         if isinstance(outcome, Exception):
             raise Maybe(f"{outcome}; open the folder again") from outcome
         if outcome is not None:
-            return outcome or None
+            return outcome or None  # an empty reply means that nothing has happened
+        # No outcome: the client or its server has ended, or the deadline is over.
         loop.end_a_daemon()
         if self._is_closed or self._server.over:
             raise Maybe(self._server.over or _CLOSED)
         why = blocked_text(self._server.folder) if self._store.waited_s() else "the disk is slow"
-        raise (Unavailable if is_withdrawn else Maybe)(f"no answer in {deadline_s} s: {why}")
+        kind = Unavailable if is_withdrawn else Maybe  # the writer may still commit a write that it has claimed
+        raise kind(f"no answer in {deadline_s} s: {why}")
 
     def _outcome_of(self, handoff: Handoff, deadline: float) -> list[Any] | Exception | None:
         """None at the deadline, or when the client or its server has ended."""

@@ -110,25 +110,34 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
         identity = identity_at(folder / STATE)
         with _registry().lock:
             opening = _registry().opening.setdefault(identity, threading.Lock())
-        while not opening.acquire(timeout=ASK_S):
+        while not opening.acquire(timeout=ASK_S):  # another thread is opening this store
             if not keep_waiting():
                 raise Unavailable(f"{folder} is still being opened")
         turn.callback(opening.release)
         for known in _registry().databases.copy():
+            # The same directory under any path, or an earlier directory at this path.
             if known.identities[0] == identity or known.folder == folder:
                 if known.is_usable() and _use(known, shared):
                     return known
-                known.close()
-        while True:  # again if a file was replaced meanwhile, also by shrinking: LMDB may have opened either one
-            before = list(map(identity_at, places_of(folder / STATE)))
-            database = Database(folder, _open(folder, shared, now, keep_waiting))
-            if all(new and old in (new, None) for old, new in zip(before, database.identities, strict=True)):
-                break
-            with no_fork():
-                database.common.writable.close()
+                known.close()  # failed, replaced or without users: a process cannot have one path open twice
+        database = _open_present_files(folder, shared, now, keep_waiting)
         with _registry().lock:
             _registry().databases.append(database)
         return database
+
+
+def _open_present_files(
+    folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]
+) -> Database:
+    """Open a store. Repeat that if a file was replaced meanwhile, also by shrinking: LMDB may have opened either one."""
+    while True:
+        before = list(map(identity_at, places_of(folder / STATE)))
+        database = Database(folder, _open(folder, shared, now, keep_waiting))
+        # A file that was missing before (None) is fine: the opening creates the lock files.
+        if all(new and old in (new, None) for old, new in zip(before, database.identities, strict=True)):
+            return database
+        with no_fork():
+            database.common.writable.close()
 
 
 def _use(database: Database, shared: bool) -> bool:

@@ -40,17 +40,17 @@ def check_place(folder: Path) -> None:
             raise Refused(f"{folder} is a file: give the name of a folder")
         names = {name for name in names_in_use(folder) if not name.startswith(".")}
     except PermissionError as denied:
-        if cause := whose(denied):
-            raise PermissionError(denied.errno, f"{denied.strerror}{cause}") from denied
+        if owner_hint := whose(denied):  # it belongs to another Unix user
+            raise PermissionError(denied.errno, f"{denied.strerror}{owner_hint}") from denied
         raise
     if MANIFEST_FILE in names:
         raise Refused(f"{folder} belongs to a cluster: use shardkv.connect")
-    if {"log", STATE} <= names:
+    if {"log", STATE} <= names:  # an embedded store has no Raft log
         raise Refused(
             f"{folder} belongs to a cluster, as one peer: give the cluster's directory to --dir or shardkv.connect"
         )
-    others = names - {STATE + TEMPORARY_SUFFIX}
-    if others and STATE not in names:
+    others = names - {STATE + TEMPORARY_SUFFIX}  # that is a store whose creation is under way, or was interrupted
+    if others and STATE not in names:  # only a new store needs an empty folder
         raise Refused(f"{folder} has other files, such as {min(others)!r:.60}: give a new folder")
 
 

@@ -198,6 +198,7 @@ class DirectKvServer(KvServer):
     def write(self, command: KeyCommand) -> list[Any] | None:
         """Commit a command in this thread, and return the reply. None if nothing has happened, and the caller must send a
         request. The caller has checked the key and the value of a put or a delete. Raises `CommitFailed`."""
+        # Without py-lmdb's C extension, Ctrl-C could interrupt the commit. A wrong transaction gets its error as a request.
         if not IN_C or (type(command) is Transact and not self._takes(command)):
             return None
         try:
@@ -215,23 +216,25 @@ class DirectKvServer(KvServer):
                 self.machine.put_record(txn, 0, contents.record())
                 stored = self._clock.due(WITH_A_COMMIT)
                 write_clock(txn, stored)
-                is_safe = draft.new_bytes < _SMALL_BYTES and self._engine._size_bytes < self._common.safe_bytes
-                if not is_safe and self._common.lacks(draft.estimate(), True):
+                fits_reserve = draft.new_bytes < _SMALL_BYTES and self._engine._size_bytes < self._common.safe_bytes
+                if not fits_reserve and self._common.lacks(draft.estimate(), True):
                     return None
             finally:
                 draft.end()
-        except StoreError:
+        except StoreError:  # nothing is written yet, and the request reports the error
             return None
         changes = contents.recent.between(record.changes, contents.changes)
-        if changes is None or (contents.expiring and self.machine._debt.has_backlog):  # the server adds EXPIREs
+        if changes is None:  # not all changed keys are known, and watches need them
+            return None
+        if contents.expiring and self.machine._debt.has_backlog:  # expired keys pile up, so the server adds EXPIREs
             return None
         try:
             if not self._shared.commit(draft, WRITE, map(self._recent.add, changes)):
-                return None
+                return None  # another commit came in between, so the draft is void
             if stored is not None:
                 self._clock.has_stored(stored)
             self._announce(changes, contents)
-        except StoreError as failure:
+        except StoreError as failure:  # nobody knows what is on the disk, so the store ends
             self._soon(self._on_fatal, failure)
             raise
         except BaseException:  # tidy: Ctrl-C may come after the commit. To announce too much does no harm

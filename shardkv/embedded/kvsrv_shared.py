@@ -122,9 +122,8 @@ class SharedCommon(Common):
             self.engine.write_scratch(_RING + start * _SLOT_BYTES, b"".join(slots[: RECENT_KEYS - start]))
             and self.engine.write_scratch(_RING, b"".join(slots[RECENT_KEYS - start :]))
         ):
-            self.engine.cut_scratch(
-                _RING
-            )  # a slot may have the key of a dead writer. Watches now read their keys again
+            # A slot may have the key of a dead writer. Without the ring, watches read their keys again.
+            self.engine.cut_scratch(_RING)
 
     def catch_up(self, upto: int) -> None:
         """Learn the keys of the committed changes up to number `upto`, as far as the ring still has them."""
@@ -209,13 +208,21 @@ class SharedKvServer(DirectKvServer):
         """Whether a watch or a lock waits for a key whose time has come. Other keys may stay long: each is read once."""
         if not (self.watchers and (watches := frozenset(self.watchers.waiting))):
             return False
-        keys, prefixes = {w.prefix for w in watches if w.exact}, tuple(w.prefix for w in watches if not w.exact)
+        keys = {watch.prefix for watch in watches if watch.exact}
+        prefixes = tuple(watch.prefix for watch in watches if not watch.exact)
         with self._engine.read() as txn:
             record = self.machine.record(txn, 0)
-            now_ms, (known, txnid, then_ms, sure_ms) = self.time_ms() + record.ahead_ms, self._unwatched
-            start_ms = 0 if not watches <= known else then_ms if txnid == txn.txnid else sure_ms
+            now_ms = self.time_ms() + record.ahead_ms
+            checked_watches, checked_txnid, checked_ms, sure_ms = self._unwatched
+            if not watches <= checked_watches:  # a new watch may wait for a key that was passed over
+                start_ms = 0
+            elif checked_txnid == txn.txnid:
+                start_ms = checked_ms
+            else:  # a commit since then may have added a key that expires before `checked_ms`
+                start_ms = sure_ms
             for name, _ in txn.scan(versioned.EXPIRY, self._scope + u64(start_ms), self._scope + u64(now_ms + 1)):
-                if (key := name[versioned.SCOPE_BYTES + 8 :]) in keys or key.startswith(prefixes):
+                key = name[versioned.SCOPE_BYTES + 8 :]  # after the scope and the time
+                if key in keys or key.startswith(prefixes):
                     return True
             self._unwatched = watches, txn.txnid, now_ms, min(now_ms, record.time_ms)
         return False
@@ -227,10 +234,13 @@ class SharedKvServer(DirectKvServer):
         super().close()
 
     def _commit_handoffs(self, waiting: list[Handoff]) -> None:
+        """Commit, on the writer thread, the handoffs that were not withdrawn, and give each its outcome."""
         claimed: list[Handoff] = []
         try:
             with self._engine.write() as txn:
-                claimed = [one for one in waiting if not self._has_left and one.claim()]
+                # Claim only now, so that callers can withdraw while another process has the write lock. After this server
+                # has left, they may have made later writes through another client.
+                claimed = [handoff for handoff in waiting if not self._has_left and handoff.claim()]
                 if not claimed:
                     return
                 WRITE.begin.reach()
@@ -238,11 +248,14 @@ class SharedKvServer(DirectKvServer):
                 self._common.catch_up(record.changes)
                 contents = versioned.Contents(0, record, self._common.recent[0])
                 now_ms = self._common.clock.advance() + record.ahead_ms
-                replies = [versioned.APPLY[type(one.command)](txn, contents, one.command, now_ms) for one in claimed]
+                replies = [
+                    versioned.APPLY[type(handoff.command)](txn, contents, handoff.command, now_ms)
+                    for handoff in claimed
+                ]
                 self.machine.put_record(txn, 0, contents.record())
                 write_clock(txn, self._clock.to_store(WITH_A_COMMIT))
                 if self._common.lacks(txn, True):
-                    contents.recent.forget_after(record.changes)
+                    contents.recent.forget_after(record.changes)  # they are in memory, so the abort does not undo them
                     raise _NoSpace
                 self._common.publish(record.changes)
                 keys = contents.recent.newest(contents.changes - record.changes)
@@ -250,16 +263,16 @@ class SharedKvServer(DirectKvServer):
             WRITE.done.reach()
             self._announce(list(enumerate(keys, contents.changes - len(keys) + 1)), contents)
         except _NoSpace:
-            for one in claimed:
-                one.outcome.put([])
+            for handoff in claimed:
+                handoff.outcome.put([])  # its caller then sends a request, which may still delete
         except Exception as failure:  # noqa: BLE001  # tidy: whatever stops a commit is fatal to the store
             self._engine.fence()
             self._soon(self._on_fatal, failure)
-            for one in claimed:
-                one.outcome.put(failure)
+            for handoff in claimed:
+                handoff.outcome.put(failure)
         else:
-            for one, reply in zip(claimed, replies, strict=True):
-                one.outcome.put(reasons.in_words(reply))
+            for handoff, reply in zip(claimed, replies, strict=True):
+                handoff.outcome.put(reasons.in_words(reply))
 
     def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
         if self._has_left:  # its callers may have made later writes through another client

@@ -73,6 +73,28 @@ async def _count(client: Client, shard: int, prefix: bytes) -> Counter[int]:
     return counts
 
 
+def _scan_options(words: tuple[bytes, ...]) -> dict[bytes, bytes]:
+    """Parse the names and values after SCAN's cursor, and add Redis' defaults. Raises `RedisError`."""
+    options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
+    for name, value in zip_longest(map(bytes.upper, words[::2]), words[1::2]):
+        if name not in options or value is None or (name == b"COUNT" and integer(value) < 1):
+            raise RedisError(SYNTAX)
+        options[name] = value
+    return options
+
+
+async def _delete_keys(client: Client, keys: tuple[bytes, ...]) -> None:
+    """Delete keys of one shard, in one transaction if the server takes it."""
+    try:
+        await client._transact(Transact((), tuple(map(DeleteStep, keys))))
+    except Refused:  # the request may be too long for the server
+        if len(keys) < 2:
+            raise
+        half = len(keys) // 2
+        await _delete_keys(client, keys[:half])
+        await _delete_keys(client, keys[half:])
+
+
 class KeyCalls:
     """Commands that need several calls of a client, and are not atomic. The functions in `table` get the client first,
     and the `database` by its name."""
@@ -109,23 +131,25 @@ class KeyCalls:
         if not re.fullmatch(rb"(?:[-+]?[0-9]{1,20})?", cursor):
             raise RedisError("ERR invalid cursor")
         number = int(cursor or b"0")
-        given = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
-        for name, value in zip_longest(map(bytes.upper, options[::2]), options[1::2]):
-            if name not in given or value is None or (name == b"COUNT" and integer(value) < 1):
-                raise RedisError(SYNTAX)
-            given[name] = value
-        search, left = _Search(given[b"MATCH"], database), min(int(given[b"COUNT"]), SCAN_ROWS)
+        given = _scan_options(options)
+        search = _Search(given[b"MATCH"], database)
+        rows_left = min(int(given[b"COUNT"]), SCAN_ROWS)  # COUNT limits the rows that are looked at, not the matches
         shard, start = self._place(number)
-        if given[b"TYPE"].lower() != b"string":
+        if given[b"TYPE"].lower() != b"string":  # there are no other types here
             return [b"0", []]
         shards = await client._shards()
-        found: list[bytes] = []
-        while left > 0 and shard < shards:
-            keys, seen, after = await search.page(client, shard, start, left)
-            found += keys
-            left -= seen
-            shard, start = (shard + 1, b"") if after is None else (shard, after)
-        return [b"%d" % (self._cursor(shard, start, number) if shard < shards else 0), found]
+        matches: list[bytes] = []
+        while rows_left > 0 and shard < shards:
+            keys, rows_seen, after = await search.page(client, shard, start, rows_left)
+            matches += keys
+            rows_left -= rows_seen
+            if after is None:
+                shard += 1
+                start = b""
+            else:
+                start = after
+        next_cursor = self._cursor(shard, start, number) if shard < shards else 0
+        return [b"%d" % next_cursor, matches]
 
     def _place(self, cursor: int) -> tuple[int, bytes]:
         if not cursor:
@@ -172,15 +196,7 @@ class KeyCalls:
         return "OK"
 
     async def _flush(self, client: Client, database: int | None) -> None:
-        async def delete(keys: tuple[bytes, ...]) -> None:
-            try:
-                await client._transact(Transact((), tuple(map(DeleteStep, keys))))
-            except Refused:
-                if not (half := len(keys) // 2):
-                    raise
-                await delete(keys[:half])  # the request may be too long for the server
-                await delete(keys[half:])
-
+        """Delete the keys of a database, or of all. Each page becomes one transaction, and `PARTS` of them run at once."""
         prefix = prefix_of(database or 0)
         for shard in range(await client._shards()):
             start: bytes | None = prefix
@@ -188,11 +204,13 @@ class KeyCalls:
                 parts: list[tuple[bytes, ...]] = []
                 while start is not None and len(parts) < PARTS:
                     rows, start = await client._page(shard, start, prefix_stop(prefix), MAX_STEPS)
+                    # Database 0 has no prefix, so its pages also have the keys of the others.
                     if keys := tuple(row.key for row in rows if database in (None, database_of(row.key))):
                         parts.append(keys)
-                for failed in (await call_each(parts, delete)).values():
-                    if failed is not None:
-                        raise failed
+                outcomes = await call_each(parts, lambda part: _delete_keys(client, part))
+                for error in outcomes.values():
+                    if error is not None:
+                        raise error
 
     async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
         """The script that adds to the time of a lock, if it is still the caller's and has one."""

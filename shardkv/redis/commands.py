@@ -173,9 +173,16 @@ def _about(key: bytes, answer: Callable[[KeyRead | None], Any]) -> Action:
 
 
 def _left(key: bytes, shown: Callable[[int], int]) -> Action:
-    """How long a key lives: -1 if it does not expire, -2 if it is missing."""
-    action = _about(key, lambda row: -2 if row is None else -1 if row.ttl_ms is None else shown(max(row.ttl_ms, 0)))
-    return action._replace(needs_ttl=True)
+    """Make the action of TTL or PTTL, which replies -2 for a missing key and -1 for one that does not expire."""
+
+    def answer(row: KeyRead | None) -> int:
+        if row is None:
+            return -2
+        if row.ttl_ms is None:
+            return -1
+        return shown(max(row.ttl_ms, 0))
+
+    return _about(key, answer)._replace(needs_ttl=True)
 
 
 def _expiry(clock: _Clock, key: bytes, shown: Callable[[int], int]) -> Action:

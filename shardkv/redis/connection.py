@@ -254,23 +254,25 @@ class Connection:
             if self.one_by_one:
                 self.server.ask(self, [self.one_by_one.pop(0)])
                 break
-            if (words := self._next_or_end()) is None:
-                if self._ahead:
+            if (words := self._next_or_end()) is None:  # the reader has no complete command
+                if self._ahead:  # no event will come for bytes that have left the socket
                     size = max(RECEIVE_BYTES, self.reader.wanted)
                     self.reader.feed(bytes(self._ahead[:size]))
                     del self._ahead[:size]
                     self._resume()
                 elif not (self._long or self.ends) and self.reader.waiting + self.reader.wanted > RECEIVE_BYTES:
+                    # A long command takes much memory, so its rest stays in the socket until it has a place.
                     self._long, self.busy = trio.CancelScope(), True
                     self.server.wait_for_place(self, self._long)
                 break
-            if words:
+            if words:  # an empty command gets no reply
                 self.server.begin(self, words)
-            if not self.known.is_set():
+            if not self.known.is_set():  # it has not proved a token
                 self._tries += 1
-                self.ends = self.ends or self._tries == STRANGER_COMMANDS
-        else:
-            if not self.busy:
+                if self._tries == STRANGER_COMMANDS:
+                    self.ends = True
+        else:  # its turn is used up, and more commands may wait
+            if not self.busy:  # otherwise `finish` resumes it
                 self._resume()
         self.flush()
         self._note_arriving()
@@ -328,10 +330,11 @@ class Connection:
             self.flush()
 
     def flush(self) -> None:
-        """Send what the socket takes."""
+        """Send what the socket takes, and choose the events to wait for."""
         if self.closed.is_set():
             return
-        if not (self._replies or self._rest or self.ends) and self._events == READABLE:
+        has_nothing_to_do = not (self._replies or self._rest or self.ends)
+        if has_nothing_to_do and self._events == READABLE:
             return
         while self._rest or self._replies:
             if not self._rest:
@@ -340,14 +343,16 @@ class Connection:
                 self._replies.clear()
             try:
                 sent = os.write(self.fd, self._rest)
-            except BlockingIOError:
+            except BlockingIOError:  # the client reads too slowly
                 break
             except OSError:
                 self.close()
                 return
             self.stalled = False
             self._rest = memoryview(self._rest)[sent:] if sent < len(self._rest) else b""
-        self.server.unread.note(self, self._rest_bytes + sum(map(len, self._replies)) if self._rest else 0)
+        # A view keeps its whole buffer in memory, so the part that was sent still counts.
+        kept_bytes = self._rest_bytes + sum(map(len, self._replies)) if self._rest else 0
+        self.server.unread.note(self, kept_bytes)
         if self._rest:
             self._wait_for_client()
         elif self.ends:
@@ -355,4 +360,5 @@ class Connection:
         elif not (self.busy or self.resumes):
             self._listen(READABLE)
         elif self._events & WRITABLE:
+            # All is sent, but no command may begin yet. `epoll` would report the writable socket again and again.
             self._listen(0)

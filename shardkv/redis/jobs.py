@@ -83,18 +83,19 @@ class Job:
                     await call_each(part, self._find_ttl)
             case _:
                 await self._write_all()
-        left = iter(self._results)
+        all_results = iter(self._results)
         replies = []
         for number, action in enumerate(self._actions):
-            results = [next(left) for _ in action.steps]
-            failed = self._errors.get(number)
-            if (
-                isinstance(failed, Unavailable | Refused)
-                and action.read is None
-                and any(row is not None for row in results)
-            ):
-                failed = Maybe(f"a part was done: {failed}")
-            replies.append(action.answer(results) if failed is None else error_of(failed))
+            results = [next(all_results) for _ in action.steps]
+            error = self._errors.get(number)
+            if error is None:
+                replies.append(action.answer(results))
+                continue
+            # A write such as DEL may take several transactions, of which only some have failed.
+            claims_no_effect = action.read is None and isinstance(error, Unavailable | Refused)
+            if claims_no_effect and any(result is not None for result in results):
+                error = Maybe(f"a part was done: {error}")
+            replies.append(error_of(error))
         return replies
 
     def _parts(self) -> Iterator[list[int]]:
@@ -173,27 +174,38 @@ class Job:
         await self._transact(part)
 
     async def _transact(self, numbers: Sequence[int]) -> None:
+        """Do these steps in one transaction, and store their results or errors. If it is refused, try its parts."""
         owners = dict.fromkeys(self._steps[number][0] for number in numbers)
-        steps, client = [self._steps[number][1] for number in numbers], self._client
+        steps = [self._steps[number][1] for number in numbers]
+        client = self._client
         command = joined(steps)
         try:
-            done = await client._write(command) if isinstance(command, Put) else await client._transact(command)
+            outcome = await client._write(command) if isinstance(command, Put) else await client._transact(command)
         except (NotANumber, SeveralShards, Refused) as error:  # one of them is impossible, so none was done
-            half = len(numbers) // 2
-            if len(owners) > 1:
-                parts = [[number for number in numbers if self._steps[number][0] == owner] for owner in owners]
-            elif half and all(isinstance(self._steps[number][1], DeleteStep) for number in numbers):
-                parts = [list(numbers[:half]), list(numbers[half:])]  # the values may be too large for one transaction
-            else:
+            parts = self._divide_refused(numbers)
+            if not parts:
                 self._fail(owners, error)
-                return
             for part in parts:
                 await self._transact(part)
         except KvError as error:
             self._fail(owners, error)
         else:
-            for number, result in zip(numbers, split(steps, done), strict=True):
+            for number, result in zip(numbers, split(steps, outcome), strict=True):
                 self._results[number] = result
+
+    def _divide_refused(self, numbers: Sequence[int]) -> list[Sequence[int]]:
+        """Divide the steps of a refused transaction into parts that may succeed alone. Return [] if there are none."""
+        by_action: defaultdict[int, list[int]] = defaultdict(list)
+        for number in numbers:
+            owner, _ = self._steps[number]
+            by_action[owner].append(number)
+        if len(by_action) > 1:  # only the wrong command is to get the error
+            return list(by_action.values())
+        only_deletes = all(isinstance(self._steps[number][1], DeleteStep) for number in numbers)
+        if only_deletes and len(numbers) > 1:  # the values may be too large for one transaction
+            half = len(numbers) // 2
+            return [numbers[:half], numbers[half:]]
+        return []
 
 
 async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:

@@ -44,6 +44,27 @@ def discard(connection: Connection) -> str:
     return unwatch(connection)
 
 
+def end(connection: Connection, exec_arguments: Sequence[bytes]) -> tuple[list[Queued], dict[bytes, int]]:
+    """Leave MULTI for EXEC, and return the queued commands and the watched versions.
+
+    Raises `RedisError` if the transaction must not run. It is discarded then."""
+    if exec_arguments:
+        connection.queued = []  # so that `discard` also works without MULTI
+        discard(connection)
+        raise RedisError("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
+    commands = connection.queued
+    if commands is None:
+        raise RedisError("ERR EXEC without MULTI")
+    versions = connection.watched
+    failed_watches = connection.failed_watches
+    discard(connection)
+    if failed_watches:  # it would commit without the guard that the client has asked for
+        raise RedisError("EXECABORT Transaction discarded because a WATCH on this connection has failed.")
+    if connection.broken:
+        raise RedisError("EXECABORT Transaction discarded because of previous errors.")
+    return commands, versions
+
+
 async def watch(connection: Connection, keys: Sequence[bytes]) -> str:
     """WATCH."""
     if len(connection.watched) + len(keys) > MAX_STEPS:

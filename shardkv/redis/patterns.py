@@ -29,19 +29,31 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
     prefix = pattern if special is None else pattern[: special.start()]
     if pattern == prefix + b"*":
         return prefix, lambda key: True
-    pieces = [b""]
-    for token in _TOKEN.finditer(pattern):
-        if token[0][:1] == b"*":
-            pieces.append(b"")
-        else:
-            pieces[-1] += b"." if token[0] == b"?" else _one_of(token[1]) if token[2] is None else re.escape(token[2])
-    first, *others = pieces
-    if others:
+    first, *after_stars = _between_stars(pattern)
+    expression = first
+    if after_stars:
+        *middle, last = after_stars
         # After a star, the first place where a piece fits is as good as any later one. Without `?>` some patterns would
         # take for ever.
-        first += b"".join(b"(?>.*?%b)" % piece for piece in others[:-1]) + b".*" + others[-1]
-        first = b"(?=.)" + first  # in Redis, only a single star matches the empty key
-    return prefix, re.compile(first, re.DOTALL).fullmatch
+        expression += b"".join(b"(?>.*?%b)" % piece for piece in middle) + b".*" + last
+        expression = b"(?=.)" + expression  # in Redis, only a single star matches the empty key
+    return prefix, re.compile(expression, re.DOTALL).fullmatch
+
+
+def _between_stars(pattern: bytes) -> list[bytes]:
+    """Split a pattern at its stars, and translate each piece into a regular expression."""
+    pieces = [b""]
+    for token in _TOKEN.finditer(pattern):
+        in_brackets, literal = token.groups()
+        if token[0].startswith(b"*"):
+            pieces.append(b"")
+        elif token[0] == b"?":
+            pieces[-1] += b"."
+        elif literal is None:
+            pieces[-1] += _one_of(in_brackets)
+        else:
+            pieces[-1] += re.escape(literal)
+    return pieces
 
 
 async def matching(keys: Iterable[bytes], matches: Callable[[bytes], Any], pattern_bytes: int) -> list[bytes]:

@@ -90,35 +90,45 @@ class CommandReader:
                 self._data, self._at = self._data[self._at :], max(self._at - size, 0)
 
     def _next(self) -> list[bytes] | None:
+        """Read on in the present command, and return it if it is complete. Each word is `$LENGTH CRLF BYTES CRLF`."""
         if not self._count and (line := self._begin()) is not None:
             return line
-        data, at, words, room = self._data, self._at, self._words, self._room
+        data = self._data
+        at = self._at
+        words = self._words
+        room = self._room
         size = len(data)
         for _ in range(self._count - len(words) - self._skipped):
-            end = data.find(b"\r\n", at, at + NUMBER_BYTES)
-            length = _number(data, at, end, b"$") if end > 0 else -1
+            head_end = data.find(b"\r\n", at, at + NUMBER_BYTES)
+            length = _number(data, at, head_end, b"$") if head_end > 0 else -1
+            begin = head_end + 2
+            end = begin + length
             if not 0 <= length <= room or self._drops:
-                if end < 0 and size - at < NUMBER_BYTES:
+                if head_end < 0 and size - at < NUMBER_BYTES:  # the rest of the length is still to come
                     break
                 if self._stranger or not 0 <= length <= SKIPPED_BYTES:
                     raise RedisError("ERR Protocol error: invalid bulk length")
+                # Skip the word, so that the connection stays usable. `feed` drops its bytes as they come.
                 self._skipped += 1
-                at = end + 2 + length + 2
+                at = end + 2
                 continue
-            begin, end = end + 2, end + 2 + length
             if end + 2 > size:
                 self.wanted = end + 2 - size
                 break
             words.append(data[begin:end])
             room -= length + WORD_BYTES
             at = end + 2
-        self._at, self._room = at, room
-        if not self._count or len(words) + self._skipped < self._count:
+        self._at = at
+        self._room = room
+        if not self._count or len(words) + self._skipped < self._count:  # its first line or a word is incomplete
             return None
-        self._words, self._count, self.wanted = [], 0, 0
+        self._words = []
+        self._count = self.wanted = 0
         if self._skipped:
-            self._skipped, self.too_long_name = 0, words[0][:NUMBER_BYTES] if words else b""
-            self.was_dropped, self._drops = self._drops, False
+            self._skipped = 0
+            self.too_long_name = words[0][:NUMBER_BYTES] if words else b""
+            self.was_dropped = self._drops
+            self._drops = False
             return [TOO_LONG]
         return words
 
@@ -179,7 +189,7 @@ ABORTED = object()
 
 def encode(value: Any, protocol: int) -> bytes:
     """A reply in RESP2 or RESP3."""
-    if value is ABORTED:
+    if value is ABORTED:  # RESP2 has a null array and a null string; RESP3 has only one null
         return b"*-1\r\n" if protocol == 2 else b"_\r\n"
     match value:
         case bytes():
@@ -190,9 +200,9 @@ def encode(value: Any, protocol: int) -> bytes:
             return b":%d\r\n" % value
         case str():
             return b"+%b\r\n" % value.encode()
-        case RedisError():
+        case RedisError():  # its text may quote the client's words: a token, or a line break that would end the reply
             return b"-%b\r\n" % " ".join(without_tokens(str(value)).split()).encode()
-        case dict():
+        case dict():  # RESP2 has no maps, so it gets keys and values in one array
             items = [item for pair in value.items() for item in pair]
             head = b"*%d\r\n" % len(items) if protocol == 2 else b"%%%d\r\n" % len(value)
             return head + b"".join(encode(item, protocol) for item in items)

@@ -168,8 +168,12 @@ def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> lis
     """The replies to some actions, from that of the node. None if it has done nothing."""
     if reply.code is Code.MAYBE:
         return [error_of(Maybe(reason_of(reply)))] * len(actions)
-    found = decode(reply) if reply.code is Code.OK else [None] if reply.code is Code.NO_KEY else None
-    return None if found is None else answers(actions, found)
+    if reply.code is Code.NO_KEY:  # only the read of a single key gets this
+        return answers(actions, [None])
+    if reply.code is not Code.OK:
+        return None
+    results = decode(reply)
+    return None if results is None else answers(actions, results)
 
 
 class _Share:
@@ -397,17 +401,20 @@ class RedisServer:
             connection.reply(reply)
 
     def _do(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
+        """Check a command, and then queue, begin or do it. Return its reply, unless the connection is busy now."""
+        # Until it has succeeded, a WATCH counts as failed, whatever stops it. Otherwise EXEC would commit without its guard.
         if name == b"WATCH" or (name == TOO_LONG and connection.reader.too_long_name.upper() == b"WATCH"):
-            connection.failed_watches += 1  # until it has succeeded
+            connection.failed_watches += 1
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
         if entry is None:
-            self._allow(connection, Role.READ)
+            self._allow(connection, Role.READ)  # a client without a token gets NOAUTH instead
             shown = " ".join(f"'{word[:128].decode('latin-1')}'" for word in words[:8])
             raise RedisError(f"ERR unknown command '{name.decode('latin-1'):.128}', with args beginning with: {shown}")
         self._allow(connection, entry.role)
         entry.check(name, words)
-        if connection.queued is not None and name not in _NOT_QUEUED:
-            if name in self._calls.table or name in (b"AUTH", b"HELLO"):
+        is_in_multi = connection.queued is not None
+        if is_in_multi and name not in _NOT_QUEUED:
+            if name in self._calls.table or name in (b"AUTH", b"HELLO"):  # they cannot be a part of one transaction
                 raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
             return multi.queue(connection, Queued(entry.do, words, name in self._actions))
         if name in self._actions:
@@ -498,19 +505,21 @@ class RedisServer:
     ) -> tuple[Method, list[Any], Decoder] | None:
         """The request to this peer's own node for some steps, and how to get their results from its reply. None if the
         group does not serve all keys, or if it takes several requests."""
-        first = steps[0].key
+        first_key = steps[0].key
         if self._node is None or len(steps) > MAX_PAGE_ROWS:
             return None
-        if any(router.owner(step.key) != self._node[0] for step in steps):
+        own_gid, _ = self._node
+        if any(router.owner(step.key) != own_gid for step in steps):
             return None
         if read is None:
             if len(steps) > 1 and len({router.shard_of(step.key) for step in steps}) > 1:
-                return None
+                return None  # a transaction stays in one shard
             command = joined(steps)
+            # The zeros mean "no session": within one process, no reply is lost.
             return Method.WRITE, [0, 0, 0, 0, encode_command(command)], partial(_written, steps, command)
         if len(steps) == 1:
-            return read, [first], _ONE_READ[read]
-        if read is not Method.GET:
+            return read, [first_key], _ONE_READ[read]
+        if read is not Method.GET:  # TTL has no request for many keys
             return None
         return Method.GET_MANY, [[step.key for step in steps]], partial(_all_reads, len(steps))
 
@@ -522,22 +531,26 @@ class RedisServer:
             _finish_actions(connection, actions, replies)
 
     async def _ask_client(self, connection: Connection, actions: Sequence[Action], *, large: bool = False) -> None:
+        """Do actions through the user's client, and finish them. `large` ones first wait for the token's `_Share`."""
+
         async def job() -> list[Any]:
             return await Job(connection.client, actions, connection.closed.is_set).replies()
 
         keys = [step.key for action in actions for step in action.steps]
-        large = large or len(keys) > (1 if actions[0].read else STEPS_TOGETHER)
+        most_keys_if_small = 1 if actions[0].read else STEPS_TOGETHER  # each key that is read may bring 1 MiB
+        large = large or len(keys) > most_keys_if_small
         try:
             replies = await (self._shares[connection.token].run(size_of(keys), job) if large else job())
         except KvError as error:
             replies = [error_of(error)] * len(actions)
         except RedisError as error:
             replies = [RedisError(*error.args)] * len(actions)  # see `begin`
-            if isinstance(error, ReplyTooLarge) and len(actions) > 1:
-                connection.one_by_one, replies = list(actions), []
+            if isinstance(error, ReplyTooLarge) and len(actions) > 1:  # we have joined them, and each may fit alone
+                connection.one_by_one = list(actions)
+                replies = []
         except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
             replies = [self._failure(problem, may_write=not actions[0].read)] * len(actions)
-        if large:
+        if large:  # it has waited for room for its replies already
             _finish_actions(connection, actions, replies)
         else:
             self._answer(connection, actions, replies)
@@ -684,38 +697,27 @@ class RedisServer:
         self._call_large(connection, keys, multi.watch, connection, keys)
 
     def _exec(self, connection: Connection, *words: bytes) -> Any:
-        commands, watched, broken = connection.queued, connection.watched, connection.broken
-        if words:
-            connection.queued = []
-            multi.discard(connection)
-            raise RedisError("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
-        if commands is None:
-            raise RedisError("ERR EXEC without MULTI")
-        unguarded = connection.failed_watches
-        multi.discard(connection)
-        if unguarded:
-            raise RedisError("EXECABORT Transaction discarded because a WATCH on this connection has failed.")
-        if broken:
-            raise RedisError("EXECABORT Transaction discarded because of previous errors.")
-        queued = multi.actions_of(connection, commands)
+        """Do the commands since MULTI as one transaction, if no watched key has changed."""
+        commands, watched = multi.end(connection, words)
+        actions = multi.actions_of(connection, commands)
         checks = tuple(Check(key, version) for key, version in watched.items())
-        command = Transact(checks, tuple(step for action in queued for step in action.steps))
-        if not (checks or command.steps):
-            return answers(queued, [])
+        command = Transact(checks, tuple(step for action in actions for step in action.steps))
+        if not (checks or command.steps):  # no key is involved, so no group need be asked
+            return answers(actions, [])
         if len(checks) + len(command.steps) > MAX_STEPS:
             raise RedisError(TOO_MANY_STEPS)
-        with suppress(RedisError):
+        with suppress(RedisError):  # the token may only read
             self._allow(connection, Role.WRITE)
-            return self._call(connection, multi.execute, connection.client, queued, command)
-        # A transaction is an entry of the log, also if it only reads. A reader must not cause one.
-        if any(action.read is None or action.needs_ttl for action in queued if action.steps):
+            return self._call(connection, multi.execute, connection.client, actions, command)
+        # A transaction is an entry of the log, also if it only reads. A reader must not cause one, so it gets a GET_MANY,
+        # which does not tell when keys expire.
+        if any(action.read is None or action.needs_ttl for action in actions if action.steps):
             raise RedisError(
                 "NOPERM in MULTI, the role read can neither write nor ask when a key expires. Ask without MULTI"
             )
         keys = [*watched, *(step.key for step in command.steps)]
-        return self._call_large(
-            connection, keys, multi.execute_reads, connection.client, queued, keys, [*watched.values()]
-        )
+        versions = list(watched.values())
+        return self._call_large(connection, keys, multi.execute_reads, connection.client, actions, keys, versions)
 
 
 _NOT_QUEUED = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG)
