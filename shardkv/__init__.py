@@ -3,9 +3,49 @@
 `open` and `open_sync` open a store in a folder, without a server. `connect` and `connect_sync` open a client of a
 cluster, with the same calls. See `shardkv.client`.
 
-`machine` is what a group replicates, `peer` the process around it, and `redis` its port for Redis' clients. `protocol` is
-the format of requests, replies and commands, and `replies` decodes replies. They stand on `shardkv.raftlog` and
-`shardkv.store`. They do not know `shardkv.ctrler`, which moves shards between groups.
+The packages, from the bottom up:
+
+    store         tables on disk, with durable transactions
+    raftlog       Raft, its log and its network
+    machine       the state machines that groups replicate
+    client        the client of a cluster
+    peer          the process around a state machine
+    redis         a peer's port for Redis' clients
+    embedded      the store in a folder
+    ctrler        the controllers, which move shards between groups. The packages before it do not know it
+    tools         the command line, the simulator and the test kit
+    compiled      the list of modules that mypyc may compile
+
+The modules for programs:
+
+    errors        the client's exceptions
+    txn           the checks and steps of a transaction
+    config        which shard has a key, and which group has a shard
+    lock          the public names of locks
+    client_watch  the public names of watches
+    testing       the public names of the test kit
+    disks         the public names for reading peers' disks
+    legacy        the import names of the first release
+
+The protocol:
+
+    protocol      the methods, and the encoding of commands
+    put_batches   a faster codec for the command of `put_many`
+    methods       who may call each method, and with which arguments
+    codes         the codes with which replies begin
+    replies       decodes replies into typed values
+    shard_copy    the format of a shard that moves
+    limits        the limits of fields, and their checks
+    arguments     checks a program's arguments before anything is sent
+
+Others:
+
+    failures      decides whether an error fails one request or ends the peer
+    places        the names of peers, and the files in a cluster's directory
+    user_files    reads the text files and paths that people give
+    shell         builds the commands that messages suggest
+    systems       refuses what needs Linux on other systems
+    version       the version number
 
 PYTEST_DONT_REWRITE: without this word, pytest warns if a program has imported shardkv before it starts pytest.
 """
@@ -97,5 +137,5 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
         return getattr(import_module(f"shardkv.{_HOMES[name]}"), name)
 
     def __dir__() -> list[str]:
-        """The public names, loaded or not, for tab completion and `help`."""
+        """List the public names, loaded or not, for tab completion and `help`."""
         return [*_HOMES, "txn", *(name for name in globals() if name.startswith("__"))]

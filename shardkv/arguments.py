@@ -16,11 +16,11 @@ from shardkv.raftlog.codec import CodecError
 
 MAX_VERSION = (1 << 64) - 1
 NO_TTL = "A version is no time to live: that is `ttl`"
-"""For who writes `put(key, value, 60)`, as other stores have it."""
+"""The hint for somebody who writes `put(key, value, 60)`, as other stores have it."""
 
 
 def key_bytes(key: Any) -> bytes:
-    """A key as bytes. A str is encoded as UTF-8; any bytes-like object is taken as it is."""
+    """Return a key as bytes. A str is encoded as UTF-8; any bytes-like object is taken as it is."""
     if type(key) is bytes and len(key) <= MAX_KEY_BYTES:
         return key
     if isinstance(key, str):
@@ -32,14 +32,14 @@ def key_bytes(key: Any) -> bytes:
 
 
 def value_bytes(value: Any) -> bytes:
-    """A value as bytes. Any bytes-like object is accepted. A str is not: only the caller knows its encoding."""
+    """Return a value as bytes. Any bytes-like object is accepted. A str is not: only the caller knows its encoding."""
     if type(value) is bytes and len(value) <= MAX_VALUE_BYTES:
         return value
     return _checked(checked_value, _plain("value", value))
 
 
 def version_number(version: Any) -> int | None:
-    """The version that the key must have, or None for any."""
+    """Check and return the version that the key must have, or None for any."""
     if version is None:
         return None
     if type(version) is not int:
@@ -52,7 +52,7 @@ def version_number(version: Any) -> int | None:
 
 
 def ttl_ms(ttl: Any) -> int | None:
-    """The time until a key expires, in ms. None means that it does not."""
+    """Convert a time to live to ms. None means that the key does not expire."""
     if ttl is None:
         return None
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
@@ -64,7 +64,7 @@ def ttl_ms(ttl: Any) -> int | None:
 
 
 def deadline_seconds(deadline_s: float | None) -> float | None:
-    """The deadline as it is. Any kind of number will do."""
+    """Check a deadline, and return it unchanged. Any kind of number will do."""
     if deadline_s is not None and not hasattr(deadline_s, "__float__"):
         hint = ": use its total_seconds()" if isinstance(deadline_s, timedelta) else ""
         raise TypeError(f"deadline_s must be a number of seconds or None, not {deadline_s!r:.60}{hint}")
@@ -72,7 +72,7 @@ def deadline_seconds(deadline_s: float | None) -> float | None:
 
 
 def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Iterable[Step]) -> Transact:
-    """The arguments of `txn` as a command."""
+    """Check the arguments of `txn`, and make its command."""
     command = Transact(tuple(when), steps, tuple(otherwise))
     for check in command.checks:
         if not isinstance(check, Check):
@@ -87,7 +87,7 @@ def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Itera
 
 
 def amount_number(amount: Any) -> int:
-    """What is added to a number."""
+    """Check and return the amount of an `add`."""
     if type(amount) is not int:
         raise TypeError(f"an amount must be an int, not {amount!r:.60}")
     try:
@@ -97,7 +97,7 @@ def amount_number(amount: Any) -> int:
 
 
 def row_limit(limit: Any) -> int | None:
-    """How many rows a scan may return, or None for all."""
+    """Check and return how many rows a scan may return, or None for all."""
     if limit is not None and (type(limit) is not int or limit < 0):
         raise TypeError(f"the limit of a scan must be None or an int of 0 or more, not {limit!r:.60}")
     return None if limit is None else int(limit)

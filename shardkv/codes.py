@@ -93,22 +93,22 @@ _UNKNOWN_METHOD = "unknown method"
 
 
 def error(code: Code, *fields: Any) -> list[Any]:
-    """The array of a reply that is not OK."""
+    """Make the array of a reply that is not OK."""
     assert len(fields) == ERROR_FIELDS[code], f"{code.name} has {ERROR_FIELDS[code]} fields, not {len(fields)}"
     return [int(code), *fields]
 
 
 def bad_request(problem: BaseException) -> list[Any]:
-    """The reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the reason."""
+    """Make the reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the reason."""
     codes: dict[type, Code] = {TooLarge: Code.TOO_LARGE, KeysInSeveralShards: Code.SEVERAL_SHARDS}
     return error(codes.get(type(problem), Code.BAD_REQUEST), str(problem)[:MAX_REASON_CHARS])
 
 
 def unknown_method(method: object) -> list[Any]:
-    """The reply to a method that this peer lacks. Callers know an older peer by these words, so they stay."""
+    """Make the reply to a method that this peer lacks. Callers know an older peer by these words, so they stay."""
     return error(Code.BAD_REQUEST, f"{_UNKNOWN_METHOD} {method!r:.40}")
 
 
 def is_unknown_method(why: str) -> bool:
-    """Whether this is the reason in that reply."""
+    """Return whether `why` is the reason that `unknown_method` gives."""
     return _UNKNOWN_METHOD in why

@@ -54,8 +54,9 @@ _KEYS = ("Num", "Shards", "Groups")
 
 
 def slot_of(key: bytes) -> int:
-    """The slot of a key. If the key has a hash tag, only the tag counts: `{ann}/cart` and `{ann}/orders` are
-    in the same slot."""
+    """Return the slot of a key.
+
+    If the key has a hash tag, only the tag counts: `{ann}/cart` and `{ann}/orders` are in the same slot."""
     begin = key.find(b"{")
     if begin >= 0 and (end := key.find(b"}", begin + 2)) > 0:
         key = key[begin + 1 : end]
@@ -63,12 +64,12 @@ def slot_of(key: bytes) -> int:
 
 
 def shard_of(key: bytes, shards: int) -> int:
-    """The shard of a key, if there are `shards` of them. All shards have about the same number of slots."""
+    """Return the shard of a key, if there are `shards` of them. All shards have about the same number of slots."""
     return slot_of(key) * shards // SLOTS
 
 
 def all_in_shard(keys: Collection[bytes], shard: int, shards: int) -> bool:
-    """Whether `shard_of` gives this shard for each key."""
+    """Return whether `shard_of` gives this shard for each key."""
     slots = list(map(slot_of, keys)) if b"{" in b"".join(keys) else [crc_hqx(key, 0) % SLOTS for key in keys]
     return not slots or min(slots) * shards // SLOTS == shard == max(slots) * shards // SLOTS
 
@@ -114,7 +115,7 @@ class ShardConfig(_Indexed):
 
     @classmethod
     def initial(cls, shards: int = NSHARDS) -> ShardConfig:
-        """Configuration 0: no groups, and no shard has an owner."""
+        """Return configuration 0: no groups, and no shard has an owner."""
         if type(shards) is not int or not 1 <= shards <= MAX_SHARDS:
             raise ValueError(f"{shards!r:.60} shards; there must be 1..{MAX_SHARDS}")
         return cls(0, (NOBODY,) * shards)
@@ -146,9 +147,10 @@ class ShardConfig(_Indexed):
         return ShardConfig(self.num + 1, (*self.shards[:shard], gid, *self.shards[shard + 1 :]), self.groups)
 
     def keeping(self, old: ShardConfig, stay: Collection[int] | None = None) -> ShardConfig:
-        """This configuration, except that the shards in `stay` keep their owners from `old`. If a group joins or
-        leaves in this configuration, it is a member only if it owns a shard. Without `stay`, the shards that have no owner
-        keep theirs, and all groups of this configuration stay members."""
+        """Return this configuration, except that the shards in `stay` keep their owners from `old`.
+
+        If a group joins or leaves in this configuration, it is a member only if it owns a shard. Without `stay`, the shards
+        that have no owner keep theirs, and all groups of this configuration stay members."""
         if stay is None:
             kept = self.keeping(old, self.shards_of(NOBODY))
             return ShardConfig(self.num, kept.shards, {**kept.groups, **self.groups})
@@ -161,29 +163,32 @@ class ShardConfig(_Indexed):
     # --- questions ---------------------------------------------------------------------------------------------------
 
     def shard_of(self, key: str | bytes) -> int:
-        """The shard of a key. A str is encoded as UTF-8."""
+        """Return the shard of a key. A str is encoded as UTF-8."""
         return shard_of(key.encode() if isinstance(key, str) else key, len(self.shards))
 
     def servers_of(self, shard: int) -> tuple[int, tuple[str, ...]]:
-        """The owner of a shard and its servers; (0, ()) if nobody owns it."""
+        """Return the owner of a shard and its servers; (0, ()) if nobody owns it."""
         self._check_shard(shard)
         gid = self.shards[shard]
         return gid, self.groups.get(gid, ())
 
     def shards_of(self, gid: int) -> tuple[int, ...]:
-        """The shards that `gid` owns, in order."""
+        """Return the shards that `gid` owns, in order."""
         if not hasattr(self, "_owned"):
             object.__setattr__(self, "_owned", {owner: tuple(its) for owner, its in _by_owner(self.shards).items()})
         return self._owned.get(gid, ())
 
     def is_member(self, gid: int) -> bool:
-        """Whether the group owns a shard (the labs' `IsMember`). A member without shards is only in `config.groups`."""
+        """Return whether the group owns a shard (the labs' `IsMember`).
+
+        A member without shards is only in `config.groups`."""
         return gid != NOBODY and gid in self.shards
 
     def check(self, groups: Iterable[int] | None = None) -> None:
-        """The labs' `CheckConfig`. Raises `ValueError` unless exactly these `groups` are members, each shard has an
-        owner (if there are groups), and no group has two shards more than another. A configuration may fail this
-        after `move`."""
+        """Check the configuration, as the labs' `CheckConfig` does.
+
+        Raises `ValueError` unless exactly these `groups` are members, each shard has an owner (if there are groups), and no
+        group has two shards more than another. A configuration may fail this after `move`."""
         if groups is not None and sorted(groups) != list(self.groups):
             raise ValueError(f"the groups are {list(self.groups)}, not {sorted(groups)}")
         if not self.groups:
@@ -201,7 +206,7 @@ class ShardConfig(_Indexed):
     # --- JSON --------------------------------------------------------------------------------------------------------
 
     def to_json(self) -> str:
-        """The configuration as JSON. Equal configurations give equal texts."""
+        """Return the configuration as JSON. Equal configurations give equal texts."""
         groups = {str(gid): list(self.groups[gid]) for gid in sorted(self.groups, key=str)}
         text = json.dumps(
             {"Num": self.num, "Shards": self.shards, "Groups": groups}, ensure_ascii=False, separators=(",", ":")
@@ -211,7 +216,7 @@ class ShardConfig(_Indexed):
 
     @classmethod
     def from_json(cls, text: str | bytes) -> ShardConfig:
-        """The inverse of `to_json`. Raises `ValueError`, which says what is wrong."""
+        """Parse the text of `to_json`. Raises `ValueError`, which says what is wrong."""
         try:
             value = json.loads(text if isinstance(text, str) else text.decode(), object_pairs_hook=_unique)
         except json.JSONDecodeError as error:
@@ -288,7 +293,7 @@ def _check_names(groups: Mapping[int, tuple[str, ...]]) -> None:
 
 
 def _by_owner(shards: tuple[int, ...]) -> dict[int, list[int]]:
-    """The shards of each owner, in order."""
+    """Return the shards of each owner, in order."""
     owned: dict[int, list[int]] = {}
     for shard, gid in enumerate(shards):
         owned.setdefault(gid, []).append(shard)
@@ -296,7 +301,7 @@ def _by_owner(shards: tuple[int, ...]) -> dict[int, list[int]]:
 
 
 def _rebalanced(num: int, shards: tuple[int, ...], groups: Mapping[int, tuple[str, ...]]) -> ShardConfig:
-    """The labs' `Rebalance`. It works in the same order, so each shard gets the same owner:
+    """Balance the shards like the labs' `Rebalance`. It works in the same order, so each shard gets the same owner:
 
     1. The shards without an owner, in order, each go to the group with the fewest shards.
     2. While two groups differ by two or more, the first shard of the fullest group goes to the emptiest.

@@ -36,7 +36,7 @@ _ADVICE = ". A read can overtake a write that is on its way, so repeat a write o
 
 
 def _advise(error: Maybe) -> None:
-    """Add the way on to the message, for a program that has made the write."""
+    """Add the advice on repeating a write to the message, for a program that has made the write."""
     error.args = (str(error).removesuffix(_ADVICE) + _ADVICE,)
 
 
@@ -54,7 +54,7 @@ class Refused(KvError):
 
 
 class LockLost(KvError):
-    """This client does not hold the lock any more. Somebody else may have it. Nothing was written."""
+    """The client does not hold the lock any more. Somebody else may have it. Nothing was written."""
 
 
 class NotANumber(Refused):
@@ -66,7 +66,7 @@ class SeveralShards(Refused):
 
 
 def leaves(error: BaseException) -> list[BaseException]:
-    """All errors in an exception group, also in groups inside it, in order. For a plain error, only that error."""
+    """List all errors in an exception group, also in groups inside it, in order. For a plain error, only that error."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for inner in error.exceptions for leaf in leaves(inner)]
     return [error]

@@ -18,7 +18,7 @@ from shardkv.errors import leaves
 from shardkv.store.errors import StoreError
 
 Log = Callable[[str, BaseException], None]
-"""Tells the operator that a request has failed, with one line and the error."""
+"""A function that tells the operator that a request has failed, with one line and the error."""
 
 FAILED = "a bug has failed a request"
 """How that line begins."""
@@ -36,16 +36,16 @@ _VITAL = (
     "shardkv.embedded.kvsrv_shared.",
 )
 _STATELESS = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog.machine.")
-"""These parts of `raftlog` only decode and send."""
+"""The parts of `raftlog` that only decode and send."""
 
 
 def _places(error: BaseException) -> list[tuple[str, int]]:
-    """The modules and lines that an error has come through, the innermost last."""
+    """List the modules and lines that an error has come through, the innermost last."""
     return [(frame.f_globals.get("__name__", ""), line) for frame, line in walk_tb(error.__traceback__)]
 
 
 def ends_the_peer(error: BaseException) -> bool:
-    """See the rule of this module."""
+    """Return whether an error is a `StoreError`, or has come out of the code of Raft or of the store."""
     modules = (f"{module}." for module, _ in _places(error))
     if isinstance(error, StoreError) or any(m.startswith(_VITAL) and not m.startswith(_STATELESS) for m in modules):
         return True

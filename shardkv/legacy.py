@@ -1,4 +1,4 @@
-"""Brings back the first release's import names `tools`, `store`, `raftlog` and `ctrler`. Ask for them in one of these ways:
+"""The first release's import names `tools`, `store`, `raftlog` and `ctrler`. Ask for them in one of these ways:
 
     import shardkv.legacy                          before the first of these imports
     pytest -p shardkv.legacy
@@ -42,7 +42,7 @@ def main(words: list[str]) -> int:
 
 
 def _module(name: str) -> str | None:
-    """The name under which a module can be run; None if there is no such module."""
+    """Return the name under which a module can be run; None if there is no such module."""
     try:
         spec = find_spec(name)
     except (ImportError, ValueError):

@@ -92,7 +92,7 @@ Methods = Mapping[int, Row]
 
 
 def each(*checks: Field) -> Arguments:
-    """One argument for each check, and no more."""
+    """Make a check that takes one argument for each check, and no more."""
     if len(checks) == 1:  # most reads, in half the time
         (only,) = checks
         return lambda args: [only(args[0] if len(args) == 1 else array(args, 1))]
@@ -100,17 +100,17 @@ def each(*checks: Field) -> Arguments:
 
 
 def ignored(args: list[Any]) -> list[Any]:
-    """No arguments. Every release has answered this call whatever came with it."""
+    """Drop all arguments. Every release has answered this call whatever came with it."""
     return []
 
 
 def list_of(check: Field) -> Field:
-    """An array of what `check` takes."""
+    """Make the check for an array of what `check` takes."""
     return lambda value: [check(item) for item in array(value)]
 
 
 def typed(kind: type, what: str) -> Field:
-    """Any value of this type. `what` names it in the error."""
+    """Make the check for any value of this type. `what` names it in the error."""
 
     def check(value: Any) -> Any:
         if type(value) is not kind:
@@ -121,7 +121,7 @@ def typed(kind: type, what: str) -> Field:
 
 
 def checked_address(value: Any) -> str:
-    """`value` as `host:port`. Raises `CodecError`."""
+    """Return `value` if it is a `host:port`. Raises `CodecError`."""
     if type(value) is not str or len(value) > ARGUMENT_BYTES:
         raise CodecError(f"an address is a text of at most {ARGUMENT_BYTES} characters")
     try:
@@ -153,7 +153,7 @@ def _keys(value: Any) -> list[bytes]:
 
 
 def _bound(value: Any) -> bytes:
-    """A bound may be one byte longer than a key: it then comes directly after the longest key."""
+    """Check a scan's bound, which may be one byte longer than a key: it then comes directly after the longest key."""
     if type(value) is not bytes or len(value) > MAX_KEY_BYTES + 1:
         raise CodecError(f"not a valid bound of a scan: {shown(value)}")
     return value
@@ -181,12 +181,14 @@ def _held(args: list[Any]) -> list[Any]:
 
 
 def _held_or_ignored(args: list[Any]) -> list[Any]:
-    """Every release has answered this call whatever came with it."""
+    """Read the flag `held`, and refuse nothing. Every release has answered this call whatever came with it."""
     return [len(args) == 1 and args[0] is True]
 
 
 def _heir(args: list[Any]) -> list[Any]:
-    """None if the arguments name no peer. The reply to that is the one for a peer that is no member."""
+    """Read the peer that is to lead; None if the arguments name no peer.
+
+    The reply to that is the one for a peer that is no member."""
     return [args[0] if len(args) == 1 and isinstance(args[0], int) else None]
 
 

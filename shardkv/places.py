@@ -51,12 +51,12 @@ PEER_PATTERN = f"{PEER_PREFIX}*-*"
 
 
 def peer_name(gid: int, peer: int) -> str:
-    """The name of a peer, its directory and its files. Unlike its address, it never changes."""
+    """Return the name of a peer, its directory and its files. Unlike its address, it never changes."""
     return f"{PEER_PREFIX}{gid}-{peer}"
 
 
 def split_name(name: str) -> tuple[int, int] | None:
-    """The inverse of `peer_name`. None if `name` is not a peer's name."""
+    """Return the group and the peer in a `peer_name`. None if `name` is not a peer's name."""
     parts = name.removeprefix(PEER_PREFIX).split("-")
     if len(parts) != 2 or not all(part.isascii() and part.isdecimal() for part in parts):
         return None
@@ -65,27 +65,28 @@ def split_name(name: str) -> tuple[int, int] | None:
 
 
 def settings_file(folder: Path, name: str) -> Path:
-    """The settings of the peer with this name."""
+    """Return the settings file of the peer with this name."""
     return folder / f"{name}.toml"
 
 
 def pid_file(folder: Path, name: str) -> Path:
-    """The file that the process of this peer keeps locked."""
+    """Return the file that the process of this peer keeps locked."""
     return folder / RUN_FOLDER / f"{name}.pid"
 
 
 def log_file(folder: Path, name: str) -> Path:
-    """The events of this peer."""
+    """Return the file with the events of this peer."""
     return folder / LOGS_FOLDER / f"{name}.jsonl"
 
 
 def peer_directories(folder: Path) -> list[Path]:
-    """The directories in `folder` that look like those of peers, sorted by name."""
+    """List the directories in `folder` that look like those of peers, sorted by name."""
     return sorted(path for path in folder.glob(PEER_PATTERN) if path.is_dir())
 
 
 def example_peer(directories: Sequence[Path]) -> Path:
-    """The one to suggest in a message: if possible a current peer of a shard group, since those have the keys."""
+    """Choose the directory to suggest in a message: if possible a current peer of a shard group, since those have the
+    keys."""
     return max(directories, key=lambda path: min((split_name(path.name) or (-1,))[0], 1))
 
 
@@ -102,7 +103,8 @@ def rescued_copy(directory: Path) -> Path | None:
 
 
 def lost_disk_advice(name: str, folder: Path | None) -> str:
-    """The advice for a peer whose disk is lost. `folder` has its settings file, and is None if the peer has no such file.
+    """Word the advice for a peer whose disk is lost. `folder` has its settings file, and is None if the peer has no such
+    file.
 
     Each command comes with its condition, because only the lost disk knew how many members the group has now."""
     from shardkv.shell import command  # `get` and `put` load this module
@@ -131,8 +133,9 @@ class Contacts(tuple[str, ...]):
 
 
 def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
-    """All that a client needs of the manifest: the addresses of the controllers, and the cluster's id. Other keys are not
-    checked, so a client can also use the directory of a later release. Raises `ValueError`."""
+    """Read all that a client needs of the manifest: the addresses of the controllers, and the cluster's id.
+
+    Other keys are not checked, so a client can also use the directory of a later release. Raises `ValueError`."""
     try:
         match read_toml(folder / MANIFEST_FILE):
             case {"cluster": str(cluster), "groups": {"0": {"addresses": listed}, **groups}}:
@@ -148,7 +151,7 @@ def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
 
 
 def _listed_peers(groups: Mapping[Any, Any]) -> Iterator[tuple[int, str]]:
-    """Not those of groups that were given up: they would name old controllers."""
+    """Yield each peer's group and address. Skip groups that were given up: they would name old controllers."""
     for gid, group in groups.items():
         with suppress(AttributeError, KeyError, ValueError):
             if group.get("active", True):

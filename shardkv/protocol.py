@@ -241,7 +241,7 @@ Step = GetStep | SetStep | DeleteStep | AddStep | AppendStep | ExpireStep | Expi
 
 
 def keys_of(parts: Iterable[Check | Step]) -> Iterator[bytes]:
-    """The keys of checks and steps, in order. Some may come twice."""
+    """Yield the keys of checks and steps, in order. Some may come twice."""
     for part in parts:
         if isinstance(part, Transact):
             yield from keys_of((*part.checks, *part.steps, *part.otherwise))
@@ -367,7 +367,7 @@ class Sender(Enum):
 
 
 Field = Callable[[Any], Any]
-"""Checks one decoded item, and returns the field. Raises `CodecError`."""
+"""A function that checks one decoded item, and returns the field. Raises `CodecError`."""
 
 
 def _always(result: Any) -> bool:
@@ -388,7 +388,7 @@ class Kind(NamedTuple):
     since: int = FIRST_LEVEL
     """The first level that has it (`shardkv.raftlog.features`)."""
     together: Callable[..., None] | None = None
-    """Checks what the items must be together, before each is checked."""
+    """The check of what the items must be together, before each is checked."""
     grows: Callable[[Any], bool] = _always
     """Whether this one needs room on the disk. If not, it is accepted while disks are short of space."""
     light: bool = False
@@ -402,12 +402,12 @@ class Kind(NamedTuple):
 
 
 def number(least: int, most: int, what: str) -> Field:
-    """An integer from `least` to `most`. `what` names it in the error."""
+    """Make the check for an integer from `least` to `most`. `what` names it in the error."""
     return lambda value: checked_int(value, least, most, what)
 
 
 def optional(field: Field) -> Field:
-    """Null, or what `field` takes."""
+    """Make a check that takes null, or what `field` takes."""
     return lambda value: None if value is None else field(value)
 
 
@@ -571,7 +571,7 @@ _STEP_CODES = {kind.code: kind for kind in STEPS.values()}
 
 
 def level_of(command: Command) -> int:
-    """The first level that has this command, and all its steps."""
+    """Return the first level that has this command, and all its steps."""
     return _level_of_steps(command) if type(command) is Transact else COMMANDS[type(command)].since
 
 
@@ -583,7 +583,9 @@ def _level_of_steps(command: Transact) -> int:
 
 
 def prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
-    """How some commands begin when they are encoded without an epoch. So they can be told from others without decoding."""
+    """Return how some commands begin when they are encoded without an epoch.
+
+    So they can be told from others without decoding."""
     found = []
     for kind in filter(which, COMMANDS.values()):
         count = len(kind.fields)
@@ -598,12 +600,12 @@ _MAY_GROW = prefixes(lambda kind: kind.grows not in (_never, _always))
 
 
 def moves_shards(data: bytes) -> bool:
-    """Whether this is an encoded command that clients may not send."""
+    """Return whether this is an encoded command that clients may not send."""
     return not data.startswith(_OF_CLIENTS)
 
 
 def grows(data: bytes) -> bool:
-    """Whether an encoded command needs room on the disk. It is decoded only if that depends on its fields."""
+    """Return whether an encoded command needs room on the disk. It is decoded only if that depends on its fields."""
     if not data.startswith(_MAY_GROW):
         return not split_epoch(data[:_HEAD_BYTES])[1].startswith(_NEVER_GROW)
     try:
@@ -624,13 +626,15 @@ _PUT = prefixes(lambda kind: kind.cls is Put)[0]
 
 
 def in_epoch(epoch: int, command: bytes) -> bytes:
-    """A command of controllers that come from a rebuild: `[29, epoch as 8 bytes, command]`. A group refuses the commands of
-    a lower epoch than the highest that it has seen. Other controllers have epoch 0, and send the command as it is."""
+    """Wrap a command of controllers that come from a rebuild: `[29, epoch as 8 bytes, command]`.
+
+    A group refuses the commands of a lower epoch than the highest that it has seen. Other controllers have epoch 0, and send
+    the command as it is."""
     return _IN_EPOCH + epoch.to_bytes(8, "big") + command if epoch else command
 
 
 def for_group(identity: int, command: bytes) -> bytes:
-    """A command for only the group with this identity: `[32, identity as 8 bytes, command]`. An epoch goes around it."""
+    """Wrap a command for only the group with this identity: `[32, identity as 8 bytes, command]`. An epoch goes around it."""
     return _FOR_GROUP + identity.to_bytes(8, "big") + command
 
 
@@ -641,18 +645,18 @@ def _opened(head: bytes, data: bytes) -> tuple[int | None, bytes]:
 
 
 def split_epoch(data: bytes) -> tuple[int, bytes]:
-    """The epoch of a command, and the command without it and without an identity."""
+    """Return the epoch of a command, and the command without it and without an identity."""
     epoch, rest = _opened(_IN_EPOCH, data)
     return epoch or 0, _opened(_FOR_GROUP, rest)[1]
 
 
 def meant_for(data: bytes) -> int | None:
-    """The identity that a command names, if it does."""
+    """Return the identity that a command names, if it does."""
     return _opened(_FOR_GROUP, _opened(_IN_EPOCH, data[:_HEAD_BYTES])[1])[0]
 
 
 def encode_command(command: Command) -> bytes:
-    """The command as bytes. Limits are checked when it is decoded."""
+    """Encode a command. Limits are checked when it is decoded."""
     tag = int(COMMANDS[type(command)].code)
     if isinstance(command, Transact):
         return dumps_plain([tag, *_parts(command)])
@@ -698,8 +702,9 @@ def _decoded(data: bytes) -> Command:
 
 
 def _plain_put(data: bytes) -> Put | None:
-    """The command, if it is a put for any version, as nearly all are. This takes a quarter of the usual time. Everything
-    else gives None."""
+    """Decode the command if it is a put for any version, as nearly all are.
+
+    This takes a quarter of the usual time. Everything else gives None."""
     last = len(data) - 1
     if data[:2] != _PUT or last < 4 or data[last] != 0xF6:  # the version is null
         return None
@@ -713,8 +718,9 @@ def _plain_put(data: bytes) -> Put | None:
 
 
 def _bytes_at(data: bytes, at: int) -> tuple[int, int]:
-    """Where the bytes begin and end that are encoded at `at`. For another type, and for more than 64 KiB, the end is that of
-    `data`."""
+    """Find where the bytes begin and end that are encoded at `at`.
+
+    For another type, and for more than 64 KiB, the end is that of `data`."""
     head = data[at]
     if 0x40 <= head < 0x58:
         return at + 1, at + head - 0x3F

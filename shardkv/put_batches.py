@@ -20,7 +20,7 @@ _END = _NO_TTL + _NO_OTHERWISE
 
 
 def encode_puts(keys: Sequence[bytes], values: Mapping[bytes, bytes], ttl_ms: int | None) -> bytes:
-    """The same as `encode_command` with a `SetStep` for each of the keys."""
+    """Encode a `SetStep` for each of the keys, to the same bytes as `encode_command`."""
     parts, ttl = [_BEGIN, head(4, len(keys))], dumps(ttl_ms)
     heads: dict[int, bytes] = {}
     for key in keys:
@@ -33,7 +33,7 @@ def encode_puts(keys: Sequence[bytes], values: Mapping[bytes, bytes], ttl_ms: in
 
 
 def decode_puts(data: bytes) -> Transact | None:
-    """The same as `decode_command`. None if it is not a valid batch, or has a value that expires or has 64 KiB."""
+    """Decode a batch as `decode_command` would; None if it is invalid, or if a value expires or has 64 KiB or more."""
     if not data.startswith(_BEGIN) or not data.endswith(_END):
         return None
     major, count, at = read_head(data, len(_BEGIN))

@@ -53,7 +53,7 @@ class Reply:
 
 
 def reply_array(body: Any) -> list[Any]:
-    """The array in a reply's body. The body of a reply to WRITE may be the bytes from the log. Raises `CodecError`."""
+    """Return the array in a reply's body. The body of a reply to WRITE may be the bytes from the log. Raises `CodecError`."""
     return array(loads(body) if type(body) is bytes else body)
 
 
@@ -92,17 +92,19 @@ OK_FIELDS: dict[Method, int] = {
 
 
 def ok_fields(command: Command) -> int:
-    """How many fields the OK reply to a command has."""
+    """Return how many fields the OK reply to a command has."""
     return COMMANDS[type(command)].ok_fields
 
 
 def number_of(reply: Reply) -> int:
-    """The version in the OK reply to a put or a delete, or in VERSION. Also the tick of TICK and the position in BEHIND."""
+    """Decode the version in the OK reply to a put or a delete, or in VERSION.
+
+    Also the tick of TICK and the position in BEHIND."""
     return checked_int(reply.fields[0], 0, _NUMBER_MAX, "the number in a reply")
 
 
 def reason_of(reply: Reply) -> str:
-    """What a reply that is not OK says, for people. If it has no field, this is the name of its code."""
+    """Return what a reply that is not OK says, for people. If it has no field, this is the name of its code."""
     return str(reply.fields[0]) if reply.fields else reply.code.name
 
 
@@ -115,7 +117,7 @@ class Hint(NamedTuple):
 
 
 def hint_of(reply: Reply) -> Hint:
-    """The hint in a WRONG_GROUP reply. Raises `CodecError`."""
+    """Decode the hint in a WRONG_GROUP reply. Raises `CodecError`."""
     num, gid, addresses = reply.fields
     return Hint(
         checked_int(num, 0, MAX_NUM, "a number"),
@@ -140,24 +142,24 @@ def _flag(value: Any, what: str) -> bool:
 
 
 def code_in(reply: list[Any]) -> Code | None:
-    """None if it has no code that this program knows."""
+    """Return the reply's code, or None if it has none that this program knows."""
     number: Any = reply[0] if reply else None
     # A reply from this process was never encoded, so it may have the member itself.
     return _CODES.get(number) if type(number) is int or type(number) is Code else None
 
 
 def leader_in(reply: list[Any]) -> str | None:
-    """The address in NOT_LEADER, if there is one."""
+    """Return the address in NOT_LEADER, if there is one."""
     return reply[2] if len(reply) > 2 and type(reply[2]) is str else None
 
 
 def reason_in(reply: list[Any]) -> str:
-    """Why the outcome is unknown, from MAYBE."""
+    """Return why the outcome is unknown, from MAYBE."""
     return str(reply[1]) if len(reply) > 1 else "unknown outcome"
 
 
 def level_in(reply: Any) -> int:
-    """The level in a reply to PEER_INFO. Version 0.1.0 does not tell it."""
+    """Return the level in a reply to PEER_INFO. Version 0.1.0 does not tell it."""
     match reply:
         case [Code.OK, {"level": int(level)}]:
             return level
@@ -165,7 +167,7 @@ def level_in(reply: Any) -> int:
 
 
 def controllers_in(reply: list[Any]) -> tuple[str, ...]:
-    """The addresses of the controllers in a reply to PEER_INFO. A peer without a disk names them in its refusal."""
+    """Return the addresses of the controllers in a reply to PEER_INFO. A peer without a disk names them in its refusal."""
     match reply:
         case [Code.REFUSED, _, [_, _, _, _, controllers, _]]:
             return checked_addresses(controllers)
@@ -175,7 +177,7 @@ def controllers_in(reply: list[Any]) -> tuple[str, ...]:
 
 
 def quiet_position_in(reply: list[Any]) -> int | None:
-    """The position in a reply to WATCH that is OK and has no changes. None for any other reply."""
+    """Return the position in a reply to WATCH that is OK and has no changes. None for any other reply."""
     return _integer(reply[1], "a position") if code_in(reply) is Code.OK and reply[2:] == [[]] else None
 
 
@@ -226,7 +228,7 @@ class Changes(NamedTuple):
 
 
 def versioned_of(reply: Reply) -> Versioned:
-    """The OK reply to GET."""
+    """Decode the OK reply to GET."""
     value, version = reply.fields
     if type(value) is not bytes or type(version) is not int:
         raise CodecError(f"not a value and its version: {shown(value)}, {shown(version)}")
@@ -234,7 +236,9 @@ def versioned_of(reply: Reply) -> Versioned:
 
 
 def ttl_ms_of(reply: Reply) -> int | None:
-    """The OK reply to TTL: the ms until the key expires, None if it does not. Also the time in the OK reply to EXPIRY."""
+    """Decode the OK reply to TTL: the ms until the key expires, None if it does not.
+
+    Also the time in the OK reply to EXPIRY."""
     return _ttl_ms(reply.fields[0])
 
 
@@ -250,7 +254,7 @@ def _row(row: Any) -> tuple[bytes, bytes | None, int]:
 
 
 def page_of(reply: Reply) -> Page:
-    """The OK reply to SCAN, without the keys that have expired."""
+    """Decode the OK reply to SCAN, without the keys that have expired."""
     listed, more = reply.fields
     rows: list[Row] = []
     key: bytes | None = None
@@ -275,7 +279,7 @@ def page_of(reply: Reply) -> Page:
 
 
 def changes_of(reply: Reply) -> Changes:
-    """The OK reply to WATCH or CHANGES."""
+    """Decode the OK reply to WATCH or CHANGES."""
     changes: list[Change] = []
     for row in array(reply.fields[1]):
         key, value, version = _row(row)
@@ -307,12 +311,12 @@ StepResult = KeyRead | TxnOutcome | bool | int | None
 
 
 def outcome_of(command: Transact, reply: Reply) -> TxnOutcome:
-    """The OK reply to a transaction."""
+    """Decode the OK reply to a transaction."""
     return _outcome(command, reply.fields[0])
 
 
 def versions_of(count: int, reply: Reply) -> list[int]:
-    """The OK reply to a transaction of `count` `SetStep`s without checks."""
+    """Decode the OK reply to a transaction of `count` `SetStep`s without checks."""
     held, *versions = array(reply.fields[0], count + 1)
     if held is not True or set(map(type, versions)) != {int}:
         raise CodecError(f"not the versions of {count} keys: {shown(reply.fields[0])}")
@@ -345,25 +349,26 @@ def _result(step: Step, value: Any) -> StepResult:
 
 
 def as_read(result: StepResult) -> KeyRead | None:
-    """The result of a `GetStep`; None if the key is missing."""
+    """Return the result of a `GetStep`; None if the key is missing."""
     assert result is None or isinstance(result, KeyRead), "not the result of a GetStep"
     return result
 
 
 def as_number(result: StepResult) -> int:
-    """The result of a step that writes. That of an `ExpireStep` is 1 if the key exists, otherwise 0."""
+    """Return the result of a step that writes. That of an `ExpireStep` is 1 if the key exists, otherwise 0."""
     assert isinstance(result, int), "not the result of a step that writes"
     return result + 0  # no bool
 
 
 def as_outcome(result: StepResult) -> TxnOutcome:
-    """The result of a transaction inside of another one."""
+    """Return the result of a transaction inside of another one."""
     assert isinstance(result, TxnOutcome), "not the result of a transaction"
     return result
 
 
 def reads_of(reply: Reply) -> list[KeyRead | None]:
-    """The OK reply to GET_MANY as the results of `GetStep`s without `ttl_ms`, up to the first key that was not read."""
+    """Decode the OK reply to GET_MANY as the results of `GetStep`s without `ttl_ms`, up to the first key that was not
+    read."""
     reads: list[KeyRead | None] = []
     for one in array(reply.fields[0]):
         code = code_in(array(one))
@@ -378,7 +383,9 @@ def reads_of(reply: Reply) -> list[KeyRead | None]:
 
 
 def gets_of(count: int, reply: Reply) -> list[Versioned | Code | None]:
-    """The OK reply to a GET_MANY of `count` keys. None for a missing key; LATER or WRONG_GROUP for one that was not read."""
+    """Decode the OK reply to a GET_MANY of `count` keys.
+
+    None for a missing key; LATER or WRONG_GROUP for one that was not read."""
     found: list[Versioned | Code | None] = []
     for one in array(reply.fields[0], count):
         code = code_in(array(one))
@@ -392,7 +399,7 @@ def gets_of(count: int, reply: Reply) -> list[Versioned | Code | None]:
 
 
 def has_values(reply: Reply) -> bool:
-    """Whether there is a value of a key anywhere in the OK reply to a transaction."""
+    """Return whether there is a value of a key anywhere in the OK reply to a transaction."""
     return _has_bytes(reply.fields[0])
 
 
@@ -457,7 +464,7 @@ class Holdings(NamedTuple):
 
 
 def holdings_of(reply: Reply) -> Holdings:
-    """The OK reply to LIST_SHARDS."""
+    """Decode the OK reply to LIST_SHARDS."""
     epoch, rows, groups = reply.fields
     if type(rows) is not bytes:
         raise CodecError(f"not a list of shards: {shown(rows)}")
@@ -473,7 +480,7 @@ def holdings_of(reply: Reply) -> Holdings:
 
 
 def statuses_of(reply: Reply) -> list[ShardStatus]:
-    """The OK reply to STATUS."""
+    """Decode the OK reply to STATUS."""
     return [_status(row) for row in array(reply.fields[0])]
 
 
@@ -486,17 +493,17 @@ def _status(row: Any) -> ShardStatus:
 
 
 def summary_of(reply: Reply) -> Summary:
-    """The OK reply to FREEZE."""
+    """Decode the OK reply to FREEZE."""
     return unpack_summary(reply.fields[0])
 
 
 def position_of(reply: Reply) -> bytes:
-    """Where the copy of a shard continues, from RESUME or from the OK reply to INSTALL_CHUNK."""
+    """Decode where the copy of a shard continues, from RESUME or from the OK reply to INSTALL_CHUNK."""
     return checked_copy_position(reply.fields[0])
 
 
 def shard_page_of(position: bytes, reply: Reply) -> ShardPage:
-    """The OK reply to a READ_SHARD after `position`, without its summary."""
+    """Decode the OK reply to a READ_SHARD after `position`, without its summary."""
     _, entries, last, more = reply.fields
     if type(entries) is not bytes or type(last) is not bytes or type(more) is not bool or (more and last <= position):
         raise CodecError(f"not a page after {position!r:.60}")
@@ -504,7 +511,7 @@ def shard_page_of(position: bytes, reply: Reply) -> ShardPage:
 
 
 def live_page_of(reply: Reply) -> ShardPage:
-    """The OK reply to READ_LIVE."""
+    """Decode the OK reply to READ_LIVE."""
     patches, entries, reached, more = reply.fields
     if type(patches) is not bytes or type(entries) is not bytes:
         raise CodecError("not a page of a live copy")
@@ -512,5 +519,5 @@ def live_page_of(reply: Reply) -> ShardPage:
 
 
 def size_of(reply: Reply) -> tuple[int, int]:
-    """The keys and the bytes of a shard or its copy, from the OK reply to NOTE or LIVE_CHUNK."""
+    """Decode the numbers of keys and bytes of a shard or its copy, from the OK reply to NOTE or LIVE_CHUNK."""
     return _integer(reply.fields[0], "a number of keys"), _integer(reply.fields[1], "a size")

@@ -43,17 +43,17 @@ _TICK_BITS = 40
 
 
 def first_count(num: int) -> int:
-    """A number above all ticks and change numbers that a shard can have reached before configuration `num`."""
+    """Return a number above all ticks and change numbers that a shard can have reached before configuration `num`."""
     return 0 if num == 1 else num << _TICK_BITS
 
 
 def continues(before: int, after: int) -> bool:
-    """Whether a shard has come from one change number to the other by ordinary changes, without `first_count`."""
+    """Return whether a shard has come from one change number to the other by ordinary changes, without `first_count`."""
     return before <= after and before >> _TICK_BITS == after >> _TICK_BITS
 
 
 def summary_without_source(num: int) -> Summary:
-    """The summary with which change `num` creates a shard that has no source.
+    """Return the summary with which change `num` creates a shard that has no source.
 
     The shard may have existed before, and clients may repeat writes from that time. So its ticks start at `num` *
     2^40, which is above all earlier ticks, and its sessions count as expired. A repeated write is then refused
@@ -65,7 +65,7 @@ def summary_without_source(num: int) -> Summary:
 
 
 def with_floor(summary: Summary, floor: int) -> Summary:
-    """The summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
+    """Return the summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
 
     The shard has gone on since the copy was made. `floor` must be above all versions and ticks that it has reached:
     `first_count(num)` is, for the change `num` that brings it back. The keys keep their versions, and the next write of
@@ -77,7 +77,7 @@ def with_floor(summary: Summary, floor: int) -> Summary:
 
 
 def pack_summary(summary: Summary) -> list[Any]:
-    """The summary as an array. Without a floor it has 11 items, as the programs before level 4 need."""
+    """Encode the summary as an array. Without a floor it has 11 items, as the programs before level 4 need."""
     items: list[Any] = list(summary)
     return items if summary.floor else items[:-1]
 
@@ -96,12 +96,12 @@ def unpack_summary(value: Any) -> Summary:
 
 
 def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """The entries of a chunk, (position, payload) pairs, as bytes."""
+    """Encode the entries of a chunk, (position, payload) pairs, as bytes."""
     return dumps([item for entry in entries for item in entry]) if entries else b""
 
 
 def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
-    """The positions and the payloads of a chunk. Raises `CodecError`, also if the positions do not ascend."""
+    """Decode the positions and the payloads of a chunk. Raises `CodecError`, also if the positions do not ascend."""
     items = array(loads_stored(data)) if data else []
     if len(items) % 2 or set(map(type, items)) - {bytes}:
         raise CodecError("a chunk must be an array of positions and payloads")
@@ -112,7 +112,7 @@ def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
 
 
 def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
-    """The inverse of `encode_entries`. Raises as `split_entries`."""
+    """Decode a chunk into (position, payload) pairs. Raises as `split_entries`."""
     positions, payloads = split_entries(data)
     return list(zip(positions, payloads, strict=True))
 
@@ -124,22 +124,22 @@ _MARK_BYTES = 12
 
 
 def live_position(position: bytes, mark: int) -> bytes:
-    """Where a copy is that has the rows up to `position`, with all their changes up to `mark`."""
+    """Encode the position of a copy that has the rows up to `position`, with all their changes up to `mark`."""
     return _LIVE + mark.to_bytes(_MARK_BYTES, "big") + position
 
 
 def is_live_position(position: bytes) -> bool:
-    """Whether the copy may still need patches."""
+    """Return whether the copy may still need patches."""
     return position.startswith(_LIVE)
 
 
 def is_frozen_position(position: bytes) -> bool:
-    """Whether the copy has begun, and all its entries are those of the frozen shard."""
+    """Return whether the copy has begun, and all its entries are those of the frozen shard."""
     return b"" < position < _LIVE
 
 
 def split_position(position: bytes) -> tuple[bytes, int]:
-    """The inverse of `live_position`. An ordinary position has the mark 0."""
+    """Split a `live_position` into its position and its mark. An ordinary position has the mark 0."""
     if not is_live_position(position):
         return position, 0
     return position[1 + _MARK_BYTES :], int.from_bytes(position[1 : 1 + _MARK_BYTES], "big")

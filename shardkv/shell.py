@@ -14,7 +14,7 @@ Word = str | bytes | int | os.PathLike[str]
 
 
 def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | Sequence[Word] | None) -> str:
-    """One line for a POSIX shell: `command("shardkv peer start", name, dir=folder)`.
+    """Build one line for a POSIX shell: `command("shardkv peer start", name, dir=folder)`.
 
     `start` is shell text, or a list of words as `subprocess` takes it. An option's name has `_` for `-`, and may end with
     one, as in `from_`. True gives a flag, None and False leave the option out, and a list or tuple repeats it.
@@ -51,7 +51,7 @@ def _option_words(name: str, given: Word | Sequence[Word] | None) -> list[str]:
 
 
 def wrapped(text: str, width: int, first: str = "", rest: str = "") -> list[str]:
-    """The lines of a paragraph, indented by `first` and `rest`. A command between backticks stays in one line."""
+    """Wrap a paragraph into lines, indented by `first` and `rest`. A command between backticks stays in one line."""
     lines: list[str] = []
     for space, word in re.findall(r"(\s*)((?:(?<![^\s(])`[^`]*`|\S)+)", text):
         gap = " " * len(space)

@@ -1,11 +1,13 @@
-"""What needs Linux says so. The client and the folder store do not need it; docs/operating/systems.md has the list."""
+"""The checks for features that need Linux.
+
+The client and the folder store do not need it; docs/operating/systems.md has the list."""
 
 import os
 import sys
 
 
 class WrongSystem(OSError):
-    """This cannot work on this operating system. The text is one line."""
+    """A feature cannot work on this operating system. The text is one line."""
 
 
 def need_linux(what: str) -> None:

@@ -49,7 +49,7 @@ class TxnResult(NamedTuple):
 
 
 def check(key: str | bytes, *, version: int | None = None, value: bytes | None = None) -> Check:
-    """The key has this version (0: it is missing), and this value. Without both: the key exists."""
+    """Check that the key has this version (0: it is missing), and this value. Without both: the key exists."""
     return Check(key_bytes(key), version_number(version), None if value is None else value_bytes(value))
 
 

@@ -47,14 +47,15 @@ _CHUNK_BYTES = 1 << 16
 
 
 def read_text(path: Path, limit: int) -> str:
-    """The text of a file of at most `limit` bytes. Its lines end in LF. Raises `OSError` and `BadText`."""
+    """Read the text of a file of at most `limit` bytes. Its lines end in LF. Raises `OSError` and `BadText`."""
     with path.open("rb") as stream:
         return "".join(_pieces(stream, limit))
 
 
 def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
-    """The lines of a file or pipe of at most `limit` bytes, one by one, without their ends. A line has at most `line_limit`
-    characters. Raises `OSError` and `BadText`."""
+    """Yield the lines of a file or pipe of at most `limit` bytes, one by one, without their ends.
+
+    A line has at most `line_limit` characters. Raises `OSError` and `BadText`."""
     begun: list[str] = []
     number, length = 1, 0
     for piece in _pieces(stream, limit):
@@ -71,7 +72,8 @@ def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
 
 
 def exact_lines(stream: BinaryIO, line_limit: int) -> Iterator[str]:
-    """As `text_lines`, for data of any size in which a line break may be part of a value: each line keeps its own end."""
+    """Yield lines as `text_lines` does, for data of any size in which a line break may be part of a value: each line keeps
+    its own end."""
     rest, number = "", 1
     for piece in _pieces(stream, 1 << 63, translate=False):
         if lines := io.StringIO(piece, newline="").readlines():  # the decoder never divides a CRLF
@@ -118,7 +120,9 @@ def _pieces(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator
 
 
 def _chunk(stream: BinaryIO) -> bytes:
-    """The parent process may have left a pipe non-blocking. Then `read` returns None while it is empty."""
+    """Wait for the next bytes.
+
+    The parent process may have left a pipe non-blocking. Then `read` returns None while it is empty."""
     data: bytes | None = stream.read(_CHUNK_BYTES)
     while data is None:
         import select  # rarely needed
@@ -136,7 +140,9 @@ def _known_size(stream: BinaryIO) -> int:
 
 
 def _encoding_of(head: bytes) -> str:
-    """Without a mark, UTF-16 shows by the zero beside its first character: all our formats begin with ASCII."""
+    """Detect the encoding.
+
+    Without a mark, UTF-16 shows by the zero beside its first character: all our formats begin with ASCII."""
     for mark, encoding in _MARKS:
         if head.startswith(mark):
             return encoding
@@ -191,12 +197,12 @@ _TOML_SIGNS = (
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """The values in a TOML file. Raises `OSError` and `BadText`."""
+    """Read the values in a TOML file. Raises `OSError` and `BadText`."""
     return parse_toml(read_text(path, TOML_BYTES))
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Raises `BadText`."""
+    """Parse TOML that is nested at most `TOML_DEPTH` deep. Raises `BadText`."""
     import tomllib
 
     # The parser recurses for each bracket, and its time grows with the square of a key's parts.
@@ -215,8 +221,10 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def without_secrets(text: str) -> str:
-    """Text from a user's file, fit for a message. People paste secrets anywhere, and messages go to logs. So each word that
-    may be a part of a token (hex digits) or of a private key (base64) is replaced. Sizes and IPv6 addresses stay."""
+    """Make text from a user's file fit for a message.
+
+    People paste secrets anywhere, and messages go to logs. So each word that may be a part of a token (hex digits) or of a
+    private key (base64) is replaced. Sizes and IPv6 addresses stay."""
 
     def checked(word: re.Match[str]) -> str:
         if word[0].isdecimal() and len(word[0]) <= 14:
@@ -230,7 +238,7 @@ def without_secrets(text: str) -> str:
 
 
 def _lookalike(text: str, message: str) -> str:
-    """A hint, if the line that the parser names was copied from a page, or has a word processor's quotes and spaces."""
+    """Return a hint if the line that the parser names was copied from a page, or has a word processor's quotes and spaces."""
     at = re.search(r"at line (\d+)", message)  # tidy: tomllib's words
     line = text.split("\n")[int(at[1]) - 1] if at else ""
     if line.lstrip().startswith("```"):
@@ -247,7 +255,7 @@ def _lookalike(text: str, message: str) -> str:
 
 
 def user_path(given: str | os.PathLike[str], base: Path = Path()) -> Path:
-    """The path that somebody has typed, relative to `base`. `~` is the home directory, as in a shell.
+    """Return the path that somebody has typed, relative to `base`. `~` is the home directory, as in a shell.
 
     Earlier releases made a folder with the name `~` instead, and what they have stored there is still found. Raises
     `ValueError` if both places exist."""

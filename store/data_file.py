@@ -100,7 +100,7 @@ _PAGE_SIZES = [1 << bits for bits in range(8, 17)]
 
 
 def _read_meta(head: bytes, number: int, file: Path) -> tuple[int, int, int, int]:
-    """(transaction number, last page, page size, size of the map) of a meta page."""
+    """Return (transaction number, last page, page size, size of the map) of a meta page."""
     if len(head) < _HEAD_BYTES:
         raise DamagedFile(f"{file} is damaged: it was cut off, and ends inside its meta page {number}")
     flags = struct.unpack_from("=H", head, 10)[0]
@@ -142,7 +142,7 @@ def check_pages(path: Path, trusted: Callable[[Path], bool] = lambda path: False
 
 
 def cut_off(shape: FileSizes) -> str:
-    """The words for a file that is too short."""
+    """Describe a file that is too short."""
     return f"it was cut off, and has {shape.size_bytes} bytes of {shape.needed_bytes}"
 
 
@@ -157,8 +157,10 @@ def verify_pages(path: Path) -> list[str]:
 
 
 def _missing_pages(path: Path) -> list[str]:
-    """Of a long value, py-lmdb looks only at the first page. It has found that each page is either free or in use, so all
-    that the file lacks must be free."""
+    """Report a page that is in use, but beyond the end of the file.
+
+    Of a long value, py-lmdb looks only at the first page. It has found that each page is either free or in use, so all that
+    the file lacks must be free."""
     with (path / DATA_FILE).open("rb") as file:
         first = _meta(file, 0, 0)
         meta = max(first, _meta(file, 1, first.page_bytes))
@@ -221,7 +223,7 @@ def _meta(file: BinaryIO, slot: int, page_bytes: int) -> Meta:
 
 
 def _read(file: BinaryIO, at: int, length: int) -> bytes:
-    """The bytes at this place, as far as the file has them. Both numbers come from the file, so they may be anything."""
+    """Read the bytes at this place, as far as the file has them. Both numbers come from the file, so they may be anything."""
     size = os.fstat(file.fileno()).st_size
     file.seek(min(at, size))
     return file.read(max(0, min(length, size - at)))
@@ -251,7 +253,7 @@ _DEPTH_MAX = 32
 
 
 def _freed(file: BinaryIO, meta: Meta) -> tuple[int, ...]:
-    """The pages that the newest transaction has freed: the last record of the free tree."""
+    """Return the pages that the newest transaction has freed: the last record of the free tree."""
     number = meta.free_root
     for _ in range(_DEPTH_MAX):
         if number == _NO_PAGE:
@@ -269,13 +271,13 @@ def _freed(file: BinaryIO, meta: Meta) -> tuple[int, ...]:
 
 
 def _child(page: bytes, at: int) -> int:
-    """The page that a node of a branch names."""
+    """Return the page that a node of a branch names."""
     low, high, highest = unpack_from("=HHH", page, at)
     return int(low | high << 16 | highest << 32)
 
 
 def _page_numbers(file: BinaryIO, page: bytes, at: int, page_bytes: int) -> tuple[int, ...]:
-    """The pages in a node of a leaf of the free tree."""
+    """Return the pages in a node of a leaf of the free tree."""
     low, high, kind, key_bytes = unpack_from("=HHHH", page, at)
     data = page[at + 8 + key_bytes :]
     if kind & _ELSEWHERE:
@@ -284,8 +286,10 @@ def _page_numbers(file: BinaryIO, page: bytes, at: int, page_bytes: int) -> tupl
 
 
 def table_names(path: Path) -> list[set[str]]:
-    """The names of the tables, as each of the last two commits has them. A commit is left out if its names cannot be
-    read, or need more than one page. Raises nothing: the file may be missing, damaged or in use."""
+    """Read the names of the tables, as each of the last two commits has them.
+
+    A commit is left out if its names cannot be read, or need more than one page. Raises nothing: the file may be missing,
+    damaged or in use."""
     found = []
     with suppress(OSError, StructError), (path / DATA_FILE).open("rb") as file:
         size = _meta(file, 0, 0).page_bytes
@@ -317,7 +321,7 @@ def note_failure(path: Path, txnid: int) -> None:
 
 
 def failed_commit(path: Path) -> int | None:
-    """The number that `note_failure` has stored, if any."""
+    """Return the number that `note_failure` has stored, if any."""
     try:
         return int((path / FAILED_FILE).read_text(encoding="ascii"))
     except (OSError, ValueError):
@@ -332,7 +336,7 @@ _LEAST_MAP_BYTES = 10 << 20
 
 
 def open_to_read(path: Path, tables: int = 0, *, lock: bool = True, growing: bool) -> Any:
-    """LMDB's environment, read-only. `growing`: another process writes to it. Raises `lmdb.Error` or `OSError`."""
+    """Open LMDB's environment, read-only. `growing`: another process writes to it. Raises `lmdb.Error` or `OSError`."""
     map_bytes = reader_size((path / DATA_FILE).stat().st_size) if growing else _LEAST_MAP_BYTES
     with inheriting_owner(path / LOCK_FILE), beside_abandoned(path):
         if lock:

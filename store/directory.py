@@ -83,7 +83,9 @@ def take_ownership(path: Path) -> int:
 
 
 def _write_process_id(owner: int) -> None:
-    """Overwrite first and cut then, which needs no space on most file systems. On a full Btrfs, the id is left out."""
+    """Write this process's id into owner.lock.
+
+    Overwrite first and cut then, which needs no space on most file systems. On a full Btrfs, the id is left out."""
     try:
         length = os.write(owner, b"%d\n" % os.getpid())
     except OSError as error:
@@ -98,7 +100,9 @@ LOOKS_S = 5.0
 
 
 def _lock(owner: int) -> None:
-    """Raises `BlockingIOError`, at once if there is an owner. Its lock is exclusive, and that of `has_owner` is shared."""
+    """Take the owner's lock, or raise `BlockingIOError`: at once if there is an owner.
+
+    An owner's lock is exclusive, and that of `has_owner` is shared."""
     for _ in range(round(LOOKS_S / 0.001)):
         with suppress(BlockingIOError):
             return fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -115,8 +119,9 @@ SHARERS = (0, 1)
 
 
 def share_ownership(path: Path) -> tuple[int, bool]:
-    """As `take_ownership`, but together with other sharers (`shardkv.store.multi_process`). Also returns whether this is the
-    only one. The database must have had an owner before."""
+    """Lock the database as `take_ownership` does, but together with other sharers (`shardkv.store.multi_process`).
+
+    Also returns whether this is the only one. The database must have had an owner before."""
     with ExitStack() as undo:
         owner = owned(os.open(path / OWNER_FILE, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW))
         undo.callback(end_ownership, owner)
@@ -132,14 +137,14 @@ def share_ownership(path: Path) -> tuple[int, bool]:
 
 
 def has_sharers(path: Path) -> bool:
-    """Whether a process has called `share_ownership`. Raises `OSError`."""
+    """Return whether a process has called `share_ownership`. Raises `OSError`."""
     with suppress(FileNotFoundError), (path / OWNER_FILE).open("rb") as file:
         return locked_by_others(file.fileno(), *SHARERS)
     return False
 
 
 def locked_by_others(handle: int, start: int, length: int) -> bool:
-    """Whether another descriptor has locked a single byte in this range, with `lock_range`."""
+    """Return whether another descriptor has locked a single byte in this range, with `lock_range`."""
     if sys.platform == "linux" and hasattr(fcntl, "F_OFD_GETLK"):
         with suppress(OSError):  # there are no such locks here
             found = fcntl.fcntl(handle, fcntl.F_OFD_GETLK, _RANGE.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
@@ -184,13 +189,14 @@ _CLAIMS = 1 << 33
 
 
 def places_of(path: Path) -> list[str]:
-    """A database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
+    """List a database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
     return [str(path / name) for name in ("", DATA_FILE, LOCK_FILE, OWNER_FILE)]
 
 
 def are_gone(places: Sequence[str], identities: list[tuple[int, int] | None]) -> bool:
-    """Whether one of these `places_of` was deleted, moved or replaced since it had this device and inode. An error other
-    than a missing file is no proof of that."""
+    """Return whether one of these `places_of` was deleted, moved or replaced since it had this device and inode.
+
+    An error other than a missing file is no proof of that."""
     try:
         return [(found.st_dev, found.st_ino) for found in map(os.stat, places)] != identities
     except OSError as error:
@@ -209,8 +215,10 @@ def identity_at(path: str | Path) -> tuple[int, int] | None:
 
 
 def _claim(path: Path, *handles: int) -> None:
-    """In each file, lock a byte that stands for the inodes of all `places_of`. Whoever has locked another one uses that file
-    with other files: some were deleted or replaced since. Each locks before it looks, so two never miss each other."""
+    """Lock, in each file, a byte that stands for the inodes of all `places_of`.
+
+    Whoever has locked another one uses that file with other files: some were deleted or replaced since. Each locks before it
+    looks, so two never miss each other."""
     byte = _CLAIMS + 1 + crc32(repr([Path(place).stat().st_ino for place in places_of(path)]).encode())
     for handle in handles:
         lock_range(handle, fcntl.F_RDLCK, byte, 1)
@@ -231,8 +239,8 @@ def lock_range(handle: int, kind: int, start: int, length: int) -> None:
 
 
 def has_owner(path: Path, *, strict: bool = False) -> bool:
-    """A process has the database open for writing. False if this user may not look: then compare `mark`. With `strict`,
-    that raises `PermissionError`.
+    """Return whether a process has the database open for writing. False if this user may not look: then compare `mark`. With
+    `strict`, that raises `PermissionError`.
 
     Asking changes nothing, but takes the lock for a moment. A peer from before 0.5.0 that starts in that moment may
     give up, so ask seldom."""
@@ -254,7 +262,7 @@ def has_owner(path: Path, *, strict: bool = False) -> bool:
 
 
 def has_writer(path: Path) -> bool:
-    """As `has_owner`, but on Linux also if the owner's lock files were deleted."""
+    """Answer as `has_owner` does, but on Linux also if the owner's lock files were deleted."""
     with suppress(OSError), (path / DATA_FILE).open("rb") as data:
         if locked_by_others(data.fileno(), _CLAIMS, _CLAIMS):
             return True
@@ -265,17 +273,19 @@ Mark = tuple[object, object]
 
 
 def owner_mark(path: Path) -> object:
-    """A value that is different after each `take_ownership`."""
+    """Return a value that is different after each `take_ownership`."""
     return _file_mark(path / OWNER_FILE)
 
 
 def mark(path: Path) -> Mark:
-    """A value that is different after each `take_ownership`, and after each commit."""
+    """Return a value that is different after each `take_ownership`, and after each commit."""
     return owner_mark(path), _file_mark(path / DATA_FILE)
 
 
 def _file_mark(file: Path) -> object:
-    """Times of files are coarse, so it also has the beginning of the first two pages: a process id, or LMDB's meta pages."""
+    """Return a value that changes with the file.
+
+    Times of files are coarse, so it also has the beginning of the first two pages: a process id, or LMDB's meta pages."""
     try:
         handle = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
@@ -318,7 +328,9 @@ _HOLD_TRIES = 5
 
 
 def _lock_alone(directory: int) -> bool:
-    """A directory takes only shared locks of ranges. Each process locks before it looks, so two never miss each other."""
+    """Try to be a directory's only holder.
+
+    A directory takes only shared locks of ranges. Each process locks before it looks, so two never miss each other."""
     if sys.platform != "linux" or not hasattr(fcntl, "F_OFD_SETLK"):
         return True
     for _ in range(_HOLD_TRIES):
@@ -332,8 +344,9 @@ def _lock_alone(directory: int) -> bool:
 
 @contextmanager
 def inheriting_owner(*paths: Path, like: Path | None = None) -> Iterator[None]:
-    """If root creates these paths in this block, each gets the user and group of its directory. So a command that root runs
-    leaves nothing that a service's user cannot use. In a directory of root's, those of `like` are taken. List parents first.
+    """Give each of these paths that root creates in this block the user and group of its directory. So a command that root
+    runs leaves nothing that a service's user cannot use. In a directory of root's, those of `like` are taken. List parents
+    first.
 
     What was there before is never given away, and neither is anything in a directory that all users may write."""
     new = [] if os.geteuid() else [path for path in paths if not os.path.lexists(path)]
@@ -347,7 +360,7 @@ def inheriting_owner(*paths: Path, like: Path | None = None) -> Iterator[None]:
 
 
 def _give_away(path: Path, like: Path | None) -> None:
-    """The file is not opened: closing it would end LMDB's locks on it."""
+    """Change a path's owner for `inheriting_owner`. The file is not opened: closing it would end LMDB's locks on it."""
     handle = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         parent = os.fstat(handle)
@@ -359,7 +372,9 @@ def _give_away(path: Path, like: Path | None) -> None:
 
 
 def whose(error: BaseException | None) -> str:
-    """An ending for the message of this error, if the cause is that a file belongs to another user. Otherwise empty."""
+    """Return an ending for the message of this error, if the cause is that a file belongs to another user.
+
+    Otherwise empty."""
     if isinstance(error, PermissionError) and error.filename:
         file = Path(error.filename)
         for place in (file, *file.parents):
@@ -382,8 +397,10 @@ LEFTOVERS = (
 
 
 def names_in_use(directory: Path) -> list[str]:
-    """The sorted names in a directory, without `LEFTOVERS` and an empty lost+found. If there are none, it counts as
-    empty. Anything else could be a database that was renamed, or that fsck has found. Raises `OSError`."""
+    """Return the sorted names in a directory, without `LEFTOVERS` and an empty lost+found.
+
+    If there are none, it counts as empty. Anything else could be a database that was renamed, or that fsck has found. Raises
+    `OSError`."""
     paths = (path for path in directory.iterdir() if not any(map(path.match, LEFTOVERS)))
     return sorted(path.name for path in paths if path.name != "lost+found" or _has_entries(path))
 

@@ -56,21 +56,21 @@ class EngineFenced(StoreError):
 
 
 def bad_key(table: str, key: bytes) -> StoreError:
-    """The error for a key that is empty or too long."""
+    """Make the error for a key that is empty or too long."""
     return StoreError(f"a key of {len(key)} bytes in table {table!r}, allowed are 1 to {MAX_KEY_BYTES}")
 
 
 class ReadTxn(Protocol):
-    """Reads all tables as they were at one commit. Use it only inside its `with` block and on one thread."""
+    """A view of all tables as they were at one commit. Use it only inside its `with` block and on one thread."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """The payload of `key`, or None. Raises `CorruptRecord`."""
+        """Return the payload of `key`, or None. Raises `CorruptRecord`."""
         ...
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """All (key, payload) with start <= key < stop, in the order of the keys or in reverse. `stop=None` means the
+        """Yield all (key, payload) with start <= key < stop, in the order of the keys or in reverse. `stop=None` means the
         end of the table.
 
         Read the iterator to its end before you write to the same table in the same transaction.
@@ -78,7 +78,7 @@ class ReadTxn(Protocol):
         ...
 
     def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
-        """The (key, payload) with the greatest key in start <= key < stop, or None."""
+        """Return the (key, payload) with the greatest key in start <= key < stop, or None."""
         ...
 
 
@@ -100,8 +100,9 @@ class WriteTxn(ReadTxn, Protocol):
         ...
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """`put` for each (key, payload), at a fraction of the cost. No key may occur twice. After an error, some may be
-        stored."""
+        """Do a `put` for each (key, payload), at a fraction of the cost.
+
+        No key may occur twice. After an error, some may be stored."""
         ...
 
     def delete(self, table: str, key: bytes) -> bool:
@@ -151,16 +152,17 @@ class Engine(Protocol):
         ...
 
     def info(self) -> EngineInfo:
-        """The sizes. It is cheap enough to be called every second."""
+        """Return the sizes. It is cheap enough to be called every second."""
         ...
 
     def size_bytes(self, tables: Sequence[str]) -> int:
-        """How much space these tables take."""
+        """Return how much space these tables take."""
         ...
 
     def fence(self) -> None:
-        """From now on every call raises `EngineFenced`, also inside open transactions. A scan may go on until it next
-        asks the engine. Never blocks, and may be called again."""
+        """Make every later call raise `EngineFenced`, also inside open transactions.
+
+        A scan may go on until it next asks the engine. Never blocks, and may be called again."""
         ...
 
     def close(self) -> None:
@@ -169,7 +171,7 @@ class Engine(Protocol):
 
 
 class Writer(Protocol):
-    """Runs write jobs for one engine, in order, each in its own transaction.
+    """The runner of write jobs for one engine, in order, each in its own transaction.
 
     `on_done(result)` is called on the event loop's thread when the job's transaction is durable, in the order of the
     jobs. If a job raises or a commit fails, the writer calls `on_fatal(exception)` once, and no `on_done` after it.
@@ -191,11 +193,11 @@ class Writer(Protocol):
 
     @property
     def waits_for_space(self) -> bool:
-        """The present job waits, before its commit, until the disk has space for it. That is no stall."""
+        """Whether the present job waits, before its commit, until the disk has space for it. That is no stall."""
         ...
 
     def missing_bytes(self) -> int:
-        """How much disk space must be freed before the writer should get new work, even deletes; 0 if none."""
+        """Return how much disk space must be freed before the writer should get new work, even deletes; 0 if none."""
         ...
 
     def submit(

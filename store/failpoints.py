@@ -58,8 +58,10 @@ class Failpoint:
         self._act: Callable[[], None] | None = None
 
     def reach(self, by: object = None) -> None:
-        """The code is at this place. It may not return, or raise `StoreError`. `by` is the peer's node or writer: code that
-        runs in no task of its peer must give it, for `OBSERVERS`."""
+        """Run this place's action, if it has one.
+
+        It may not return, or raise `StoreError`. `by` is the peer's node or writer: code that runs in no task of its peer
+        must give it, for `OBSERVERS`."""
         if self._act is not None:
             self._act()
         for observe in OBSERVERS:

@@ -34,8 +34,9 @@ def pin(env: object, until: ExitStack) -> None:
 
 @contextmanager
 def beside_abandoned(path: Path) -> Iterator[None]:
-    """In this block, py-lmdb opens the path even if it is `abandoned`. Raises `CannotOpen` if a version that lists its
-    files in another way refuses."""
+    """Let py-lmdb, in this block, open the path even if it is `abandoned`.
+
+    Raises `CannotOpen` if a version that lists its files in another way refuses."""
     listing: Any = sys.modules.get("lmdb._envid")
     if not (abandoned and path.resolve() in abandoned):
         yield

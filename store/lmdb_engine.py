@@ -95,7 +95,7 @@ def _opening(path: Path) -> Iterator[None]:
 
 
 def _words(error: Exception) -> str:
-    """An error of LMDB, with what helps if it is about the map."""
+    """Word an error of LMDB, with what helps if it is about the map."""
     if isinstance(error, lmdb.MapFullError):
         return f"its map is full ({error}): raise {SETTING}"
     if isinstance(error, lmdb.MemoryError):
@@ -156,7 +156,7 @@ class _Txn:
         return int(self._txn.id())
 
     def end(self) -> None:
-        """Every later call raises `StoreError`."""
+        """Make every later call raise `StoreError`."""
         self._dbs = _ENDED
 
     def get(self, table: str, key: bytes) -> bytes | None:
@@ -423,7 +423,9 @@ class LmdbEngine:
             raise StoreError(f"{self.path}: {error}") from error
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """`ReadTxn.get` in a transaction of its own, at a third of the cost of `read`. Only for an engine that may write."""
+        """Do a `ReadTxn.get` in a transaction of its own, at a third of the cost of `read`.
+
+        Only for an engine that may write."""
         if self._over or self._pid != os.getpid():
             self._check()
         try:
@@ -499,7 +501,7 @@ class LmdbEngine:
                 self._size_bytes = needed
 
     def _missing_length(self) -> int:
-        """The full length of the file if it is shorter, otherwise 0. Raises `OSError`."""
+        """Return the full length of the file if it is shorter, otherwise 0. Raises `OSError`."""
         needed = self.used_bytes()
         if needed > self._size_bytes:
             if (self.path / DATA_FILE).stat().st_size < needed:
@@ -508,15 +510,15 @@ class LmdbEngine:
         return 0
 
     def used_bytes(self) -> int:
-        """`EngineInfo.used_bytes`, cheaply."""
+        """Return `EngineInfo.used_bytes`, cheaply."""
         try:
             return int(self._env.info()["last_pgno"] + 1) * self._page_size_bytes
         except lmdb.Error as error:
             raise StoreError(f"{self.path}: {error}") from error
 
     def written(self, txn: WriteTxn) -> tuple[int, int]:
-        """Two estimates of the bytes that this open transaction will write: for its new rows, in pages that may be half
-        empty, and for a copy of a leaf and its parent for each changed row."""
+        """Return two estimates of the bytes that this open transaction will write: for its new rows, in pages that may be
+        half empty, and for a copy of a leaf and its parent for each changed row."""
         assert isinstance(txn, _WriteTxn)
         return txn.new_bytes, 2 * txn.changes * self._page_size_bytes
 
@@ -560,7 +562,7 @@ class LmdbEngine:
         return int(self._env.reader_check())
 
     def last_txnid(self) -> int:
-        """The number of the last commit."""
+        """Return the number of the last commit."""
         with self.read() as txn:
             return txn.txnid
 
@@ -583,7 +585,7 @@ class LmdbEngine:
             raise StoreError(f"{left} records of table {table!r} are missing")
 
     def records(self, table: str) -> int:
-        """How many records a table should have."""
+        """Return how many records a table should have."""
         self._check()
         with self._env.begin() as txn:
             return int(txn.stat(self._dbs[table])["entries"])
@@ -591,8 +593,9 @@ class LmdbEngine:
     def damaged(
         self, table: str, told: Callable[[int], object] = lambda count: None
     ) -> Iterator[tuple[bytes, str, bytes]]:
-        """All damaged records: (key, what is wrong, the record). `told` is called now and then with the number of
-        further records that were read."""
+        """Yield all damaged records: (key, what is wrong, the record).
+
+        `told` is called now and then with the number of further records that were read."""
         self._check()
         with self._env.begin(buffers=False) as txn, txn.cursor(db=self._dbs[table]) as cursor:
             for number, (key, record) in enumerate(cursor, 1):

@@ -32,13 +32,10 @@ _FLAGS = struct.Struct("I")
 
 
 def prepare_lock_file(path: Path) -> None:
-    """Make sure that writes to LMDB's lock file (lock.mdb) in the database directory `path` need no new disk space, because
-    on a full disk such a write would kill the process. This allocates the file, and on Btrfs also turns off its
-    copy-on-write. Outside Linux it does nothing.
+    """Allocate lock.mdb, and on Btrfs turn off its copy-on-write. Outside Linux, do nothing.
 
-    Call this before LMDB opens the database. A file that is in use keeps its contents. Raises `OSError` only if the disk is
-    too full to open the database.
-    """
+    Call it before LMDB opens the database. A file that is in use keeps its contents. Raises `OSError` only if the disk is too
+    full to open the database."""
     if sys.platform != "linux":
         return
     try:
@@ -79,8 +76,9 @@ def _prepare_on_btrfs(path: Path, handle: int) -> None:
 
 
 def shrink_lock_file(path: Path, size_bytes: int) -> None:
-    """Cut LMDB's lock file (lock.mdb) in the database directory `path` down to `size_bytes`. Nothing happens if it is not
-    larger, or if this process has it open. Raises `OSError` if that fails, also if another process has the file open."""
+    """Cut lock.mdb down to `size_bytes`, if it is larger and this process does not have it open.
+
+    Raises `OSError` if that fails, also if another process has the file open."""
     if (path / LOCK_FILE).stat().st_size > size_bytes and not _is_mapped(path):
         with (path / LOCK_FILE).open("r+b") as file, _filled_anew(path, file.fileno()):
             file.truncate(size_bytes)
@@ -88,13 +86,10 @@ def shrink_lock_file(path: Path, size_bytes: int) -> None:
 
 @contextmanager
 def _filled_anew(path: Path, handle: int) -> Iterator[None]:
-    """Let a `with` block resize LMDB's lock file (lock.mdb) safely: keep other processes out of the file, and after the
-    block let LMDB initialize its contents again. `path` is the database directory, and `handle` is an open descriptor of
-    the file. Raises `OSError` if the file is in use.
+    """Keep other processes out of lock.mdb, open as `handle`, while the block resizes it. Then let LMDB initialize it.
 
-    This takes the same file lock that LMDB holds while it initializes the file. A process that arrives meanwhile waits for
-    that lock, and then trusts what the file holds.
-    """
+    Raises `OSError` if the file is in use. The lock is the one that LMDB holds while it initializes the file. A process that
+    arrives meanwhile waits for it, and then trusts what the file holds."""
     fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)
     yield
     with suppress(lmdb.Error):  # the data file is missing or damaged, which the caller finds out
@@ -102,8 +97,9 @@ def _filled_anew(path: Path, handle: int) -> Iterator[None]:
 
 
 def _is_mapped(path: Path) -> bool:
-    """Return whether this process has LMDB's lock file (lock.mdb) in the database directory `path` mapped into memory, as
-    it has while the database is open. Closing any other descriptor of the file would then release LMDB's file locks."""
+    """Return whether this process has lock.mdb mapped, as it has while the database is open.
+
+    Closing any other descriptor of the file would then release LMDB's file locks."""
     return os.fsencode((path / LOCK_FILE).resolve()) + b"\n" in Path("/proc/self/maps").read_bytes()
 
 

@@ -14,7 +14,7 @@ from shardkv.store.engine import CannotOpen
 
 VARIABLE = "SHARDKV_MAP_BYTES"
 SETTING = f"`map_bytes` in a peer's settings, or {VARIABLE}"
-"""For messages."""
+"""The names of the setting, for messages."""
 DEFAULT_BYTES = 16 << 30
 LEAST_BYTES, MOST_BYTES = 256 << 20, 1 << 45
 """The range of the setting."""
@@ -24,8 +24,9 @@ ROOM_BYTES = 32 << 20
 
 
 def map_size(file_bytes: int, wanted_bytes: int | None = None) -> int:
-    """The map for a database of this size: as wanted, or as the variable says, or else `fitting_size`. Raises `CannotOpen`
-    if the variable is wrong."""
+    """Choose the map for a database of this size: as wanted, or as the variable says, or else `fitting_size`.
+
+    Raises `CannotOpen` if the variable is wrong."""
     if wanted_bytes is None and (text := os.environ.get(VARIABLE, "").strip()):
         wanted_bytes = int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else 0
         if not LEAST_BYTES <= wanted_bytes <= MOST_BYTES:
@@ -36,8 +37,10 @@ def map_size(file_bytes: int, wanted_bytes: int | None = None) -> int:
 
 
 def fitting_size(file_bytes: int) -> int:
-    """`DEFAULT_BYTES`, or twice the file if that is more. If the address space is limited, the database may grow by a third
-    of what is left: a peer has two databases, and needs memory too."""
+    """Return `DEFAULT_BYTES`, or twice the file if that is more.
+
+    If the address space is limited, the database may grow by a third of what is left: a peer has two databases, and needs
+    memory too."""
     room = max(DEFAULT_BYTES - file_bytes, file_bytes)
     limit, _ = resource.getrlimit(resource.RLIMIT_AS)
     if limit != resource.RLIM_INFINITY:
@@ -46,19 +49,21 @@ def fitting_size(file_bytes: int) -> int:
 
 
 def reader_size(file_bytes: int) -> int:
-    """The map for reading a file that another process makes grow. LMDB refuses new transactions once the file has outgrown
-    the map, and cannot resize it while one is open. If the address space is limited, the reader needs it as memory."""
+    """Choose the map for reading a file that another process makes grow.
+
+    LMDB refuses new transactions once the file has outgrown the map, and cannot resize it while one is open. If the address
+    space is limited, the reader needs it as memory."""
     is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
     return _whole(file_bytes + ROOM_BYTES) if is_limited else fitting_size(file_bytes)
 
 
 def _whole(size_bytes: int) -> int:
-    """Rounded up to a multiple of every size of a page."""
+    """Round up to a multiple of every size of a page."""
     return -(-size_bytes >> 16) << 16
 
 
 def _used_bytes() -> int:
-    """Of this process's address space. 0 on a system that does not tell."""
+    """Return how much of its address space this process uses; 0 on a system that does not tell."""
     with suppress(OSError):
         return int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()
     return 0

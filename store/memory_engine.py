@@ -46,7 +46,7 @@ class EndReason:
     text: str
 
     def error(self) -> StoreError:
-        """The exception to raise."""
+        """Make the exception to raise."""
         return self.kind(self.text)
 
 
@@ -63,7 +63,7 @@ class MemoryTable:
         self.size_bytes = 0
 
     def copy(self) -> MemoryTable:
-        """An independent copy."""
+        """Return an independent copy."""
         twin = MemoryTable()
         twin.records = dict(self.records)
         twin.keys = list(self.keys)
@@ -128,7 +128,7 @@ class MemoryDisk:
         self.tables[table].records[key] = record[:-1] + bytes([record[-1] ^ 1])
 
     def copy(self) -> MemoryDisk:
-        """A copy of the disk, as a crash at this moment would leave it."""
+        """Return a copy of the disk, as a crash at this moment would leave it."""
         twin = MemoryDisk((), self.capacity_bytes)
         twin.tables = {name: table.copy() for name, table in self.tables.items()}
         twin.last_txnid = self.last_txnid
@@ -136,7 +136,7 @@ class MemoryDisk:
 
 
 class MemoryReadTxn:
-    """Reads the tables as they were when it began."""
+    """A view of the tables as they were when it began."""
 
     def __init__(self, tables: dict[str, MemoryTable], txnid: int) -> None:
         self.txnid = txnid
@@ -145,7 +145,7 @@ class MemoryReadTxn:
         self._over: EndReason | None = None
 
     def end(self, why: EndReason) -> None:
-        """Every later call raises `why`."""
+        """Make every later call raise `why`."""
         self._over = why
         self._tables = {}
         self._layers = {}
@@ -159,7 +159,7 @@ class MemoryReadTxn:
             raise StoreError(f"no table {name!r}; there are {', '.join(sorted(self._tables))}") from None
 
     def replaced(self, name: str, key: bytes, record: bytes | None) -> None:
-        """A commit is about to change this record; None if the key does not exist yet."""
+        """Keep the old record of a key that a commit is about to change; None if the key does not exist yet."""
         layer = self._layers.get(name)
         if layer is None:
             layer = self._layers[name] = Layer()
@@ -230,7 +230,7 @@ class MemoryReadTxn:
 
 
 class MemoryWriteTxn(MemoryReadTxn):
-    """Its layers have the pending writes, with checksums."""
+    """A write transaction, whose layers have the pending writes, with checksums."""
 
     def __init__(self, tables: dict[str, MemoryTable], based_on: int) -> None:
         super().__init__(tables, based_on)
@@ -363,7 +363,7 @@ class MemoryEngine:
         txn.end(ENDED)
 
     def _growth(self, txn: MemoryWriteTxn) -> int:
-        """By how many bytes the disk's contents grow with a transaction."""
+        """Return by how many bytes the disk's contents grow with a transaction."""
         growth = 0
         for name, writes in txn.writes.items():
             records = self.disk.tables[name].records
@@ -380,7 +380,7 @@ class MemoryEngine:
         return EngineInfo(disk.capacity_bytes, disk.used_bytes, disk.last_txnid, 0, len(disk.readers), PAGE_SIZE_BYTES)
 
     def last_txnid(self) -> int:
-        """The number of the last commit."""
+        """Return the number of the last commit."""
         return self.disk.last_txnid
 
     def size_bytes(self, tables: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""A database that several processes have open for writing. They are called *sharers*.
+"""A database that several sharers have open for writing.
 
 * Each sharer holds owner.lock shared (`share_ownership`), which keeps exclusive owners out.
 * **Every write transaction, and every opening, holds the *write lock***: an `flock` on the database's directory. LMDB's own
@@ -79,7 +79,7 @@ _REMOTE = (
 
 
 def why_not_shareable(path: Path) -> str:
-    """Why processes cannot safely share a database at this place, which need not exist. Empty if they can."""
+    """Say why processes cannot safely share a database at this place, which need not exist. Empty if they can."""
     if sys.platform != "linux" or not hasattr(fcntl, "F_OFD_SETLK"):
         return "it needs Linux"
     if _lacks_descriptor_locks():
@@ -111,7 +111,8 @@ def _file_system(path: Path) -> str:
 
 
 def _system() -> str:
-    """Equal for processes that have the same process ids, which LMDB relies on, and the same boot clock."""
+    """Return a text that is equal for processes that have the same process ids, which LMDB relies on, and the same boot
+    clock."""
     spaces = [Path("/proc/self/ns", name) for name in ("pid", "time")]
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return " ".join([boot, *(str(space.readlink()) for space in spaces if space.is_symlink())])
@@ -135,7 +136,9 @@ def write_lock(path: Path, keep_waiting: Callable[[], bool] | None) -> Iterator[
 
 
 def _locked(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
-    """`flock` has no timeout, and polling would starve behind busy writers. So another thread waits, with a copy of the
+    """Take the write lock, or return False.
+
+    `flock` has no timeout, and polling would starve behind busy writers. So another thread waits, with a copy of the
     descriptor. If the caller has closed its own by then, closing the copy frees the lock again."""
 
     def wait(ended: threading.Event, copy: int) -> None:
@@ -158,7 +161,7 @@ def _locked(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
 
 
 def lock_holder(path: Path) -> str:
-    """Who has the write lock, for a message."""
+    """Say who has the write lock, for a message."""
     with suppress(OSError):
         inode = f":{path.stat().st_ino}"
         for fields in map(str.split, Path("/proc/locks").read_text().splitlines()):
@@ -276,23 +279,23 @@ class MultiProcessEngine(LmdbEngine):
                 shrink_lock_file(self.path, _table_bytes(CLOSED_READERS))
 
     def _close_directory(self) -> None:
-        """If a thread is using the descriptor, that thread closes it afterwards."""
+        """Close the write lock's descriptor. If a thread is using the descriptor, that thread closes it afterwards."""
         if self._pid == os.getpid() and self._using_directory.acquire(blocking=False):
             handle, self._directory = self._directory, -1
             self._using_directory.release()
             end_ownership(handle)
 
     def has_company(self) -> bool:
-        """Whether there is another sharer. None joins while the caller holds the write lock."""
+        """Return whether there is another sharer. None joins while the caller holds the write lock."""
         return locked_by_others(self.owner, *SHARERS)
 
     def waited_s(self) -> float:
-        """For how long a write of this process has been waiting for the write lock. 0 if none is."""
+        """Return for how long a write of this process has been waiting for the write lock. 0 if none is."""
         since = self.waiting.copy().values()
         return time.monotonic() - min(since) if since else 0.0
 
     def read_scratch(self, at: int, length: int) -> bytes:
-        """Bytes of the scratch space. They may be too few, or torn by a concurrent write. Raises `StoreError`."""
+        """Read bytes of the scratch space. They may be too few, or torn by a concurrent write. Raises `StoreError`."""
         self._check()
         try:
             return os.pread(self.owner, length, _SCRATCH + at)
@@ -302,7 +305,9 @@ class MultiProcessEngine(LmdbEngine):
             raise StoreError(f"{self.path}: {error}") from error
 
     def write_scratch(self, at: int, data: bytes) -> bool:
-        """The caller holds the write lock. False if the disk is full; a part may be written. Raises `OSError`."""
+        """Write into the scratch space.
+
+        The caller holds the write lock. False if the disk is full; a part may be written. Raises `OSError`."""
         try:
             while data:
                 written = os.pwrite(self.owner, data, _SCRATCH + at)
@@ -335,7 +340,9 @@ def _allocate_readers(path: Path) -> int:
 
 
 def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
-    """The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""
+    """Return the size of the sharers' map.
+
+    The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""
     if is_first:
         os.ftruncate(owner, _PID_BYTES)  # it keeps its first block, which a full disk would not give back
         choices = {"system": _system(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}

@@ -62,7 +62,7 @@ class Layer:
         return size + len(key) + ENTRY_OVERHEAD_BYTES
 
     def put_all(self, items: Sequence[Item]) -> int:
-        """`put` for each item. No key may occur twice."""
+        """Do a `put` for each item. No key may occur twice."""
         new = dict(items)
         if not self.writes.keys().isdisjoint(new):
             return sum(self.put(key, value) for key, value in items)
@@ -84,15 +84,16 @@ class Layer:
         return ordered
 
     def keys(self, start: bytes, stop: bytes | None) -> list[bytes]:
-        """The keys in start <= key < stop, in order."""
+        """Return the keys in start <= key < stop, in order."""
         ordered = self._ordered()
         low = bisect_left(ordered, start)
         high = len(ordered) if stop is None else bisect_left(ordered, stop)
         return ordered[low:high]
 
     def items(self, start: bytes, stop: bytes | None, *, reverse: bool) -> Iterator[Item]:
-        """All (key, value or None) with start <= key < stop, in order or in reverse. Do not write to the layer while
-        iterating."""
+        """Yield all (key, value or None) with start <= key < stop, in order or in reverse.
+
+        Do not write to the layer while iterating."""
         ordered, writes = self._ordered(), self.writes
         low = bisect_left(ordered, start)
         high = len(ordered) if stop is None else bisect_left(ordered, stop)
@@ -101,7 +102,7 @@ class Layer:
             yield key, writes[key]
 
     def touches(self, start: bytes, stop: bytes | None) -> bool:
-        """The layer has a write in start <= key < stop."""
+        """Return whether the layer has a write in start <= key < stop."""
         if not self.writes:
             return False
         ordered = self._ordered()
@@ -163,7 +164,7 @@ OLD_BYTES_MAX = 16 << 20
 
 
 class Overlay:
-    """See the head of this module. All calls must come from the thread that made it. Call `close` at the end.
+    """Pending writes above a database. All calls must come from the thread that made it. Call `close` at the end.
 
     It keeps a read transaction from one flush to the next. LMDB cannot reuse pages that were freed meanwhile, so
     flush it now and then, even if it is small.
@@ -198,14 +199,14 @@ class Overlay:
 
     @property
     def flushing(self) -> bool:
-        """`freeze` was called, and `flushed` was not yet."""
+        """Whether `freeze` was called, and `flushed` was not yet."""
         return self._flushing is not None
 
     def _no_table(self, table: str) -> StoreError:
         return StoreError(f"no table {table!r}; there are {', '.join(sorted(self._active))}")
 
     def _layers(self, table: str) -> list[Layer]:
-        """The layers of a table, the newest first."""
+        """Return the layers of a table, the newest first."""
         try:
             layers = [self._active[table]]
         except KeyError:
@@ -333,7 +334,7 @@ class Overlay:
         return self._flushing or {}
 
     def flushed(self) -> None:
-        """The frozen writes are durable: read the newest commit, and drop them."""
+        """Read the newest commit and drop the frozen writes, which must be durable now."""
         if self._flushing is None:
             raise StoreError("no flush is under way")
         self._base = self._renew()

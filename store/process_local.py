@@ -22,7 +22,9 @@ _by_process: dict[int, dict[ProcessLocal[Any], Any]] = {getpid(): {}}
 
 
 class ProcessLocal(Generic[T]):
-    """Call it for the value of this process. `make` may be called in vain. A child calls `leave` with its parent's value."""
+    """A value for each process.
+
+    Call it for the value of this process. `make` may be called in vain. A child calls `leave` with its parent's value."""
 
     def __init__(self, make: Callable[[], T], leave: Callable[[T], object] = id) -> None:
         self._make, self.leave = make, leave
@@ -43,7 +45,7 @@ def file_identity(descriptor: int) -> tuple[int, int] | None:
 
 
 def notice_fork() -> dict[ProcessLocal[Any], Any]:
-    """If this process is new, leave all that is its parent's. Returns its own values."""
+    """Return the values of this process. If it is new, first leave all that is its parent's."""
     if (process := getpid()) not in _by_process:
         # Trio would hand its next job to an idle thread of the parent. Only its own hook prevents that, by this private name.
         getattr(sys.modules.get("trio._core._thread_cache"), "clear_worker_threads", int)()

@@ -20,17 +20,17 @@ from shardkv.store.engine import CorruptRecord
 
 
 def u16(value: int) -> bytes:
-    """2 bytes, big-endian."""
+    """Encode a number in 2 bytes, big-endian."""
     return value.to_bytes(2, "big")
 
 
 def u64(value: int) -> bytes:
-    """8 bytes, big-endian."""
+    """Encode a number in 8 bytes, big-endian."""
     return value.to_bytes(8, "big")
 
 
 def prefix_stop(prefix: bytes) -> bytes | None:
-    """The smallest key that is greater than all keys with this prefix; None if there is none."""
+    """Return the smallest key that is greater than all keys with this prefix; None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
 
@@ -52,12 +52,12 @@ def _head_crc(table: str, key_bytes: int) -> int:
 
 
 def seal(table: str, key: bytes, payload: bytes) -> bytes:
-    """The record for this payload at this place."""
+    """Make the record for this payload at this place."""
     return (_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(OVERHEAD_BYTES, "big") + payload
 
 
 def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """The (key, record) of each (key, payload). It does what `seal` does, without a call for each record."""
+    """Yield the (key, record) of each (key, payload). It does what `seal` does, without a call for each record."""
     key_bytes, head = -1, 0
     for key, payload in rows:
         if len(key) != key_bytes:
@@ -67,7 +67,7 @@ def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tu
 
 
 def open_record(table: str, key: bytes, record: bytes) -> bytes:
-    """The payload of a record. Raises `CorruptRecord` if the record is damaged."""
+    """Return the payload of a record. Raises `CorruptRecord` if the record is damaged."""
     payload = record[OVERHEAD_BYTES:]
     computed = crc32(payload, crc32(key, _head_crc(table, len(key))))
     if record[:OVERHEAD_BYTES] != (_VERSION + computed).to_bytes(OVERHEAD_BYTES, "big"):
@@ -78,8 +78,9 @@ def open_record(table: str, key: bytes, record: bytes) -> bytes:
 def open_records(
     table: str, records: Iterable[tuple[bytes, bytes]], stop: bytes | None
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The (key, payload) of each (key, record), until a key is `stop` or greater. It does what `open_record` does, without a
-    call for each record."""
+    """Yield the (key, payload) of each (key, record), until a key is `stop` or greater.
+
+    It does what `open_record` does, without a call for each record."""
     key_bytes, head = -1, 0
     for key, record in records:
         if stop is not None and key >= stop:

@@ -98,7 +98,7 @@ def _copy_bytes(engine: LmdbEngine) -> int:
 
 
 def _copy(engine: LmdbEngine, folder: Path) -> None:
-    """Copy the open database `engine` into `folder`, which this creates. The copy is durable on return."""
+    """Copy an open database into the new `folder`. The copy is durable on return."""
     make_directory(folder)
     with inheriting_owner(folder / DATA_FILE), (folder / DATA_FILE).open("xb", buffering=0) as file:
         try:

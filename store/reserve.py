@@ -62,7 +62,7 @@ def release_reserve(path: Path) -> None:
 
 
 class Reserve:
-    """Keeps `size_bytes` allocated for an engine that is open for writing. Any thread may call it."""
+    """The `size_bytes` that stay allocated for an engine that is open for writing. Any thread may call it."""
 
     def __init__(self, engine: LmdbEngine, size_bytes: int = RESERVE_BYTES, *, may_be_small: bool = False) -> None:
         """`may_be_small` lets a database that has only its `closed_reserve` commit on a full disk."""
@@ -73,11 +73,11 @@ class Reserve:
         self._allocated = 0
         """How much space the file had on the disk at the last look, without a surplus that another process may give back."""
         self._low = True
-        """The last look could not refill the reserve."""
+        """Whether the last look could not refill the reserve."""
         self._room()
 
     def lacks(self, txn: WriteTxn) -> int:
-        """How many bytes must be freed before this open transaction may commit; 0 if it may."""
+        """Return how many bytes must be freed before this open transaction may commit; 0 if it may."""
         used = self._engine.used_bytes()
         need, owned = self._need(txn, used), self._allocated - used
         if owned >= max(need, self._size_bytes * 7 // 8) or (room := self._room()) >= need:
@@ -91,8 +91,9 @@ class Reserve:
         return max(0, need - freed - room, min(need, least) - room)
 
     def missing(self) -> int:
-        """How many bytes must be freed before the database takes new work, even deletes; 0 if it does. The second half of the
-        reserve is for work that has begun, and for votes."""
+        """Return how many bytes must be freed before the database takes new work, even deletes; 0 if it does.
+
+        The second half of the reserve is for work that has begun, and for votes."""
         return max(0, self._size_bytes // 2 - self._room()) if self._low else 0
 
     def _need(self, txn: WriteTxn, used_bytes: int) -> int:
@@ -122,7 +123,7 @@ class Reserve:
         return room
 
     def _allocate(self, start: int, stop: int) -> int:
-        """Returns the error's number, or 0. `os.posix_fallocate` would lengthen the file."""
+        """Allocate a range of the file, and return the error's number, or 0. `os.posix_fallocate` would lengthen the file."""
         import ctypes  # only writers need it
 
         before, code = self._allocated, errno.ENOSYS

@@ -11,7 +11,7 @@ from shardkv.store.engine import CorruptRecord, Engine, EngineFenced, StoreError
 
 
 class Scrubber:
-    """Reads the tables of one database again and again."""
+    """A reader that goes through the tables of one database again and again."""
 
     def __init__(self, engine: Engine, tables: Sequence[str]) -> None:
         self.engine = engine

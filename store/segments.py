@@ -24,7 +24,7 @@ class Files(Protocol):
     """Where the segments are. Each method may raise `OSError`."""
 
     def sizes(self) -> dict[int, int]:
-        """The size of each file, by ascending number."""
+        """Return the size of each file, by ascending number."""
         ...
 
     def read(self, number: int) -> bytes: ...
@@ -110,8 +110,10 @@ class MemoryFiles:
 
 
 class Segments:
-    """Appends to the newest file. It starts with a new one, because the last one may end with half a write. Use it from
-    one thread at a time. Everything here may raise `OSError`; create a new object afterwards."""
+    """A writer that appends to the newest file.
+
+    It starts with a new one, because the last one may end with half a write. Use it from one thread at a time. Everything
+    here may raise `OSError`; create a new object afterwards."""
 
     def __init__(self, files: Files) -> None:
         self._files = files

@@ -50,7 +50,7 @@ class Space:
 
 
 SEEMS_FULL: list[Callable[[], bool]] = []
-"""They say whether this process must take its disk for full. Only the peers of a test have one."""
+"""Functions that say whether this process must take its disk for full. Only the peers of a test have one."""
 
 
 def real_disk_free(path: Path) -> int:
@@ -67,7 +67,7 @@ def disk_free(path: Path) -> int:
 
 
 def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHRINK_BYTES) -> bool:
-    """The disk is short of space, this database can give much of it back, and there is space for the copy."""
+    """Return whether the disk is short of space, this database can give much of it back, and there is space for the copy."""
     info = engine.info()
     freed = info.free_pages * info.page_size_bytes
     copy = info.used_bytes - freed
@@ -75,8 +75,10 @@ def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHR
 
 
 def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
-    """A message for the operator: how much space must be freed, and how. "" if there is enough. The last of `spaces` is
-    that of the keys. `missing_bytes` is what the writers lack for any work (`Writer.missing_bytes`)."""
+    """Tell the operator how much space must be freed, and how. Return "" if there is enough.
+
+    The last of `spaces` is that of the keys. `missing_bytes` is what the writers lack for any work
+    (`Writer.missing_bytes`)."""
     if not missing_bytes and not any(space.alarm for space in spaces):
         return ""
     disk_left = min(
@@ -116,7 +118,7 @@ def _mib_rounded_up(size_bytes: int) -> int:
 
 
 class SpaceMonitor:
-    """Watches the free space of one database. Call `look` every second, on the engine's thread.
+    """The monitor of the free space of one database. Call `look` every second, on the engine's thread.
 
     Free pages inside the file count as free space, because the next commits use them.
     """
@@ -138,7 +140,9 @@ class SpaceMonitor:
         self._alarm = False
 
     def look(self) -> Space:
-        """The free space now. Raises `EngineFenced` after the engine's end, and `OSError` if the directory is gone."""
+        """Measure the free space, and update the alarm.
+
+        Raises `EngineFenced` after the engine's end, and `OSError` if the directory is gone."""
         info = self.engine.info()
         freed = info.free_pages * info.page_size_bytes
         map_free = info.map_size_bytes - info.used_bytes + freed

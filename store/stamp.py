@@ -23,7 +23,7 @@ PLAIN_VERSION = 2
 
 KEY = b"format"
 _MAX_BYTES = 4096
-"""Of a stamp, and so also the most items in it. Ours have less than 70."""
+"""The most bytes of a stamp, and so also the most items in it. Ours have less than 70."""
 
 
 class TooNew(FormatMismatch):
@@ -32,7 +32,7 @@ class TooNew(FormatMismatch):
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """`kind` is "log" or "state". The cluster id has 16 bytes."""
+    """The identity and the format of a database. `kind` is "log" or "state". The cluster id has 16 bytes."""
 
     kind: str
     cluster: bytes

@@ -52,7 +52,7 @@ class Draft:
     def __init__(self, turn: _Turn, txn: Any, dbs: dict[str, Any]) -> None:
         self.turn = turn
         self.number: int = txn.id() + 1
-        """That of its commit."""
+        """The number of its commit."""
         self.end: Callable[[], None] = txn.abort
         self.new_bytes = 0
         """At most so many bytes are added, if each change takes a page."""
@@ -82,13 +82,13 @@ class Draft:
         self.new_bytes += _PAGE_BYTES
 
     def estimate(self) -> WriteTxn:
-        """What `Reserve.lacks` needs to know of it."""
+        """Return a stand-in transaction with the sizes that `Reserve.lacks` needs."""
         txn = _WriteTxn(None, {})
         txn.changes, txn.new_bytes = len(self._writes), self.new_bytes
         return txn
 
     def calls(self, txns: Iterator[Any]) -> list[Iterator[Any]]:
-        """Iterators that make the writes when they are read, one each, in the next of `txns`."""
+        """Return iterators that make the writes when they are read, one each, in the next of `txns`."""
         dbs = self._dbs
         return [
             map(_TXN.delete, txns, (key,), (b"",), (dbs[table],))
@@ -104,13 +104,17 @@ _PLAINLY = ((True,), (True,), (False,))
 
 
 def _if_set(point: Failpoint) -> Iterable[None]:
-    """A failpoint is Python code, so it is a part of the commit only while a test has set it."""
+    """Return an iterator that reaches the failpoint.
+
+    A failpoint is Python code, so it is a part of the commit only while a test has set it."""
     return map(call, (point.reach,)) if point.spec else ()
 
 
 def _collect_if_due() -> None:
-    """Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a
-    limit. A commit makes very few. So make more than that now, and drop them."""
+    """Trigger a garbage collection now if one is nearly due.
+
+    Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a limit.
+    A commit makes very few. So make more than that now, and drop them."""
     list(map(set, _EIGHT))
 
 
@@ -133,7 +137,7 @@ class SharedEngine:
     # --- in a program's thread -----------------------------------------------------------------------------------
 
     def draft(self) -> Draft:
-        """Raises `StoreError`."""
+        """Begin a draft above the last commit. Raises `StoreError`."""
         turn = self._turn  # first, so that the draft reads no commit that is older than the turn
         self._engine._check()
         try:
@@ -188,8 +192,9 @@ class SharedEngine:
             txn.abort()
 
     def is_short(self) -> bool:
-        """Whether the file needs a `write`, even an empty one, to get its full length. `commit` does not extend it: without
-        the turn, that could cut off what a later commit has added."""
+        """Return whether the file needs a `write`, even an empty one, to get its full length.
+
+        `commit` does not extend it: without the turn, that could cut off what a later commit has added."""
         try:
             return bool(self._engine._missing_length())
         except (StoreError, OSError) as error:

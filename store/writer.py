@@ -44,8 +44,10 @@ class CommitStalled(StoreError):
 
 
 class StallDetector:
-    """Finds a job that takes too long. Call `look` every `look_s` seconds. It counts the calls and not the time, so a
-    pause of the process is not taken for a slow disk."""
+    """The detector of a job that takes too long.
+
+    Call `look` every `look_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for a
+    slow disk."""
 
     def __init__(self, limit_s: float, look_s: float) -> None:
         self._limit_s = limit_s
@@ -54,7 +56,7 @@ class StallDetector:
         self._waited_s = 0.0
 
     def look(self, job: int | None) -> None:
-        """`job` is the number of the present job, None if there is none. Raises `CommitStalled`."""
+        """Count one look. `job` is the number of the present job, None if there is none. Raises `CommitStalled`."""
         self._waited_s = self._waited_s + self._look_s if job is not None and job == self._job else 0.0
         self._job = job
         if self._waited_s >= self._limit_s:
@@ -84,7 +86,7 @@ SPACE_LOOK_S = 0.1
 
 
 class _Job(NamedTuple):
-    """`short` jobs tell how fast the disk is."""
+    """One write transaction. `short` jobs tell how fast the disk is."""
 
     work: Callable[[WriteTxn], Any]
     on_done: Callable[[Any], Any]
@@ -132,7 +134,7 @@ class ThreadWriter:
         self._inline_number: int | None = None
         """The number of the job that is running on the event loop's thread."""
         self._awaited = False
-        """The event loop waits for `_ended`, and then reports what is done."""
+        """Whether the event loop waits for `_ended`, and then reports what is done."""
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.commit_s = 0.0
         """How long the last short commits took on average, in seconds."""
@@ -244,7 +246,7 @@ class ThreadWriter:
         return result
 
     def _wait_for_space(self, reserve: Reserve, txn: WriteTxn) -> float:
-        """Returns how long it has waited."""
+        """Wait until the commit has space, and return how long that took. Raises `_NoSpace` if it cannot wait."""
         if threading.current_thread() is not self._thread:
             raise _NoSpace
         begun = perf_counter()
@@ -281,7 +283,7 @@ class ThreadWriter:
                 return
 
     def _next(self) -> _Job | None:
-        """The next job. Meanwhile, watch the commit on the event loop's thread."""
+        """Wait for the next job. Meanwhile, watch the commit on the event loop's thread."""
         if self._stall_s is None:
             return self._jobs.get()
         patience = StallDetector(self._stall_s, LOOK_S)
@@ -315,7 +317,7 @@ class ThreadWriter:
             on_done(result)
 
     def _report_guarded(self) -> None:
-        """`_report` outside of any task. There Trio would take an exception for a bug of its own, and hide it."""
+        """Run `_report` outside of any task. There Trio would take an exception for a bug of its own, and hide it."""
         try:
             self._report()
         except Exception as error:  # noqa: BLE001  # tidy: the peer's state may be half changed, so this is fatal

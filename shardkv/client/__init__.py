@@ -1,19 +1,47 @@
 """The client. It knows the protocol, and nothing of how peers keep their state.
 
-group_caller, controller_caller    calls to one group, until the deadline
-router                             which group serves a shard
-session, compare                   writes that take effect once
-in_flight                          how much may be on its way at a time
-many, scan, watch, lock            calls on many keys, scans, watches and locks
-first_attempt                      the usual case of a call, done where the caller is
-drivers, asyncio_driver            one request and its reply: on Trio, in a thread, on asyncio
-loop, background                   a Trio loop for clients on asyncio and in threads, and a client's life in it
-presence                           a client of threads in each process, until it is dropped
-runtime                            where the calls of a client run: on Trio, on asyncio or in threads
-core                               a read or a write, until its outcome or its deadline
-options                            the arguments of `connect`
-api, connecting                    `Client` and `connect`
-sync                               `SyncClient` and `connect_sync`
+A *call* is one operation of a program, such as a put. It makes *attempts* until it has an outcome, or until its deadline.
+The *caller* is the program's task or thread, which usually makes the *first attempt* itself. All else runs in the *client's
+loop*: the program's own Trio loop or, for asyncio and threads, a Trio loop in a background thread. A caller in a thread can
+be paused or interrupted anywhere, so it holds no lock, and nobody waits for it.
+
+The calls that programs make:
+
+    api                `Client`, with all operations. Begin to read here
+    connecting         `connect`, for Trio and asyncio
+    sync               `SyncClient` and `connect_sync`, for scripts and threads
+    options            the arguments of `connect`, and their defaults
+    many               divides a call on many keys into batches
+    scan               merges the pages of all shards into one order
+    expiry_scan        a scan that also tells when each key expires
+    watch              follows the changes of keys
+    lock               takes, renews and releases a lock
+    sync_lock          the lock of a `SyncClient`
+
+The way of a request:
+
+    core               runs a read or a write until its outcome or its deadline
+    first_attempt      does the usual case in the caller
+    session            numbers the writes, so that each takes effect once
+    compare            does transactions whose checks have values too long for one log entry
+    router             finds the group that serves a shard
+    group_caller       finds a group's leader, and repeats requests
+    controller_caller  the same for the controllers, whose addresses it learns
+    in_flight          limits the bytes that are on their way to a group
+    throttle           slows down a shard's move or a backup for a busy peer
+
+Where the code runs:
+
+    runtime            chooses the ways for Trio, asyncio and threads
+    drivers            send a first attempt and wait for its reply, on Trio and in a thread
+    asyncio_driver     the same on asyncio
+    loop               the background thread and its Trio loop
+    background         opens, runs and closes one client in that loop
+    presence           gives a `SyncClient` a client in each process, until it is dropped
+    write_order        keeps a thread's writes to an embedded store in order
+
+A *page* is the part of a shard's rows that one reply carries. The *epoch* is the controllers' generation, which each
+`shardkv ctrl rebuild` raises. A write is *uncertain* if one of its attempts may have taken effect, or may still do so.
 """
 
 from __future__ import annotations
@@ -48,5 +76,5 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
         return getattr(import_module("shardkv.client.options" if name == "Options" else "shardkv"), name)
 
     def __dir__() -> list[str]:
-        """The public names, loaded or not, for tab completion."""
+        """List the public names, loaded or not, for tab completion."""
         return [*_NAMES, *(name for name in globals() if name.startswith("__"))]

@@ -75,12 +75,13 @@ class Client(ClientCore):
         self._holds = Holds()
 
     def _use(self, runtime: Runtime) -> None:
-        """Say where the calls run. Call it once, before the first call."""
+        """Set where the calls run. Call it once, before the first call."""
         self._runtime, self.look = runtime, runtime.look
 
     def here(self) -> Client:
-        """The same client, for tasks that run in its own loop. Their calls do not wait behind the program's: a lock must be
-        renewed in time, however many writes wait."""
+        """Return a copy of this client for tasks that run in its own loop.
+
+        Their calls do not wait behind the program's: a lock must be renewed in time, however many writes wait."""
         client = copy(self)
         client._is_urgent = True
         client._runtime = self._runtime.in_loop()
@@ -96,8 +97,10 @@ class Client(ClientCore):
     async def get(
         self, key: str | bytes, default: Default = _NONE, *, deadline_s: float | None = _DEFAULT
     ) -> Versioned | Default:
-        """The value and the version of a key. If the key is missing, returns `default`, or raises `NoKey` if there is
-        no default. Raises `Unavailable` at the deadline."""
+        """Return the value and the version of a key.
+
+        If the key is missing, returns `default`, or raises `NoKey` if there is no default. Raises `Unavailable` at the
+        deadline."""
         raw = key_bytes(key)
         if self._runtime.before_look is not None:
             await self._runtime.before_look()
@@ -234,7 +237,7 @@ class Client(ClientCore):
         return bool((await self.txn(txn.expire(key, ttl), deadline_s=deadline_s)).results[0])
 
     async def ttl(self, key: str | bytes, *, deadline_s: float | None = _DEFAULT) -> float | None:
-        """How many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
+        """Return how many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
         raw = key_bytes(key)
         reply = await self._run_read(Method.TTL, [raw], raw, deadline_s)
         left_ms = read_result(reply, ttl_ms_of)
@@ -337,10 +340,11 @@ class Client(ClientCore):
         return Scan(self, low, high, most, deadline_s)
 
     def lock(self, name: str | bytes, ttl: float | timedelta, *, deadline_s: float | None = None) -> Lock:
-        """A lock that only one client holds at a time: `async with kv.lock("nightly", ttl=30) as lock`. It renews itself. If
-        this client ends without releasing it, it is free after `ttl` seconds. Entering the block waits until the lock is
-        free, by default without a deadline. At the deadline it raises `LockHeld` if somebody else has the lock, and a plain
-        `Unavailable` if the servers do not answer. A deadline of 0 tries once."""
+        """Return a lock that only one client holds at a time: `async with kv.lock("nightly", ttl=30) as lock`.
+
+        It renews itself. If this client ends without releasing it, it is free after `ttl` seconds. Entering the block waits
+        until the lock is free, by default without a deadline. At the deadline it raises `LockHeld` if somebody else has the
+        lock, and a plain `Unavailable` if the servers do not answer. A deadline of 0 tries once."""
         return Lock(self, name, ttl, deadline_s)
 
     def watch(self, key: str | bytes | None = None, *, prefix: str | bytes | None = None, after: str = "") -> Watch:
@@ -366,7 +370,7 @@ class Client(ClientCore):
     async def _old_page(
         self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any
     ) -> tuple[list[Row], bool]:
-        """`page` of the first release: the rows, and whether more follow."""
+        """Read a page as `page` of the first release did. Return the rows, and whether more follow."""
         rows, after = await self._page(shard, start, stop, limit, deadline_s)
         while after is not None and not rows:  # they have expired
             rows, after = await self._page(shard, after, stop, limit, deadline_s)
@@ -379,12 +383,12 @@ class Client(ClientCore):
 
 
 def _step_result(result: StepResult) -> Any:
-    """As `TxnResult` has it."""
+    """Convert a step's result to the form that `TxnResult` has."""
     return Versioned(result.value, result.version) if isinstance(result, KeyRead) else _as_sent(result)
 
 
 def _as_sent(result: StepResult) -> Any:
-    """Programs get the results of a transaction inside of another one as plain lists."""
+    """Convert a result back to plain lists, in which programs get the results of a nested transaction."""
     if isinstance(result, TxnOutcome):
         return [result.held, *map(_as_sent, result.results)]
     return list(result) if isinstance(result, KeyRead) else result
@@ -402,7 +406,7 @@ def make_client(
     sessions: bool = True,
     resend: bool = False,
 ) -> Client:
-    """A client over any network. `controllers` are the addresses of some controllers. For the rest see `Options`."""
+    """Create a client over any network. `controllers` are the addresses of some controllers. For the rest see `Options`."""
     router = router_of(rpc, controllers, rng)
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
 
@@ -417,6 +421,6 @@ def make_group_client(
     sessions: bool = True,
     resend: bool = False,
 ) -> Client:
-    """A client of a single group that is not sharded: a kvsrv or a kvraft."""
+    """Create a client of a single group that is not sharded: a kvsrv or a kvraft."""
     router = SingleGroupRouter(GroupCaller(rpc, gid, addresses, rng=rng), rng)
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)

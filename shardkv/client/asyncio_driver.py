@@ -18,8 +18,10 @@ from shardkv.raftlog.net.tcp_shared import Guest, Peer, SharedRpcClient, Wire
 
 
 class AsyncioDriver:
-    """For the tasks of the loop that makes it. Those of other loops get no calls here, nor do those of a loop that cannot
-    watch a socket for others, such as the proactor of Windows."""
+    """The `Driver` for the tasks of the loop that makes it.
+
+    Those of other loops get no calls here, nor do those of a loop that cannot watch a socket for others, such as the proactor
+    of Windows."""
 
     may_stall = True
 
@@ -111,7 +113,7 @@ class AsyncioDriver:
         return None
 
     def _give_back(self, wire: Wire) -> None:
-        """The calls that have no reply yet go on in the client's loop."""
+        """Give a connection back. Its unanswered calls go on in the client's loop."""
         self._wake(list(wire.guests.values()))
         del self._held[wire.peer]
         wire.give_back(self)
@@ -137,7 +139,9 @@ class AsyncioDriver:
         return False
 
     def _read(self, wire: Wire) -> None:
-        """A connection stays watched between the calls, until bytes arrive for another holder."""
+        """Read the replies that have arrived.
+
+        A connection stays watched between the calls, until bytes arrive for another holder."""
         if self._held.get(wire.peer) is not wire:
             self._forget(wire)
             return

@@ -33,14 +33,14 @@ _Work = Callable[[], Awaitable[Any]]
 
 
 class Runner(Protocol):
-    """Runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio or in a
-    thread."""
+    """A function that runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio or in
+    a thread."""
 
     def __call__(self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
 
 
 def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
-    """The `Runner` for callers that are in this loop themselves."""
+    """Run `work` directly, as the `Runner` of callers that are in the client's loop."""
     return work()
 
 
@@ -66,16 +66,16 @@ def _is_cancellation(error: BaseException) -> bool:
 
 
 closing: ProcessLocal[set[Background]] = ProcessLocal(set)
-"""Those that are to be closed, and are not yet. Nobody may be waiting for that."""
+"""The clients that are to be closed, and are not yet. Nobody may be waiting for that."""
 
 
 async def nothing() -> None:
-    """The work of a caller that only wants the client to be open."""
+    """Do nothing, for a caller that only wants the client to be open."""
 
 
 class Background:
-    """Runs the calls of one client. The first call opens its network. If that fails, the calls that wait get the error, and
-    the next one tries again.
+    """The runner of the calls of one client. The first call opens its network. If that fails, the calls that wait get the
+    error, and the next one tries again.
 
     A task of the loop, or a function that is given to `soon`, never raises. An exception there would end the loop, and with
     it all clients of the process.
@@ -91,7 +91,7 @@ class Background:
         self._failure: BaseException | None = None
         """What has ended the network, if it was not closed."""
         self._stop: trio.Event | None = None
-        """There is one from before the opening until after the closing."""
+        """The signal to close. It exists from before the opening until after the closing."""
         self._nursery: trio.Nursery | None = None
         self._early: list[tuple[_Work, _Waiter, trio.CancelScope]] = []
         """The calls that wait for the opening."""
@@ -124,7 +124,7 @@ class Background:
             closed.get()
 
     async def aclose(self) -> None:
-        """`close` on asyncio. If the caller is cancelled, the closing goes on."""
+        """Close the network, from asyncio. If the caller is cancelled, the closing goes on."""
         import asyncio  # slow to load, and not needed in threads
 
         if self._process == os.getpid() and (not self._is_closed or self._stop is not None):
@@ -133,8 +133,9 @@ class Background:
                 await closed
 
     async def awaited(self, work: Callable[[], Awaitable[T]], /) -> T:
-        """The `Runner` of a client on asyncio. If the caller is cancelled, the work is cancelled too, but the caller
-        does not wait for its end."""
+        """Run `work` in the loop, as the `Runner` of a client on asyncio.
+
+        If the caller is cancelled, the work is cancelled too, but the caller does not wait for its end."""
         import asyncio
 
         self._check_process()
@@ -151,7 +152,7 @@ class Background:
             raise
 
     async def blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
-        """The `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the work."""
+        """Run `work` in the loop, as the `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the work."""
         self._check_process()
         if loop.is_here():
             raise RuntimeError("a finalizer or a log handler cannot wait for a call in the thread of shardkv")

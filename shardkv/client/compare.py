@@ -21,12 +21,12 @@ Found = Mapping[bytes, Versioned | None]
 
 
 def _steps_of(command: Transact) -> tuple[Step, ...]:
-    """Steps that do the same as the command, without checks before them."""
+    """Return steps that do the same as the command, without checks before them."""
     return (command,) if command.checks else command.steps
 
 
 def compared_keys(command: KeyCommand) -> list[bytes]:
-    """The keys whose values the client can compare itself. None if a step may have changed them before their check."""
+    """Return the keys whose values the client can compare itself; [] if a step may change them before their check."""
     if not isinstance(command, Transact):
         return []
     first = next((step for step in _steps_of(command) if not isinstance(step, GetStep)), None)
@@ -36,7 +36,7 @@ def compared_keys(command: KeyCommand) -> list[bytes]:
 
 
 def _guarded(command: Transact, found: Found) -> Transact:
-    """The command with the results of its first comparisons, if the keys still have these versions."""
+    """Replace the command's first comparisons by their results, under the condition that the keys keep these versions."""
 
     def decided(check: Check) -> Check:
         if check.value is None:

@@ -49,7 +49,7 @@ class _Opening(Generic[T]):
         raise TypeError(f"this needs `async with`: {self._advice}")
 
     def __exit__(self, *error: Any) -> None:
-        """Python looks for it before it calls `__enter__`."""
+        """Do nothing. Python looks for it before it calls `__enter__`."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(f"there is no {name!r} before the client is open: {vars(self).get('_advice')}")
@@ -65,13 +65,13 @@ def _unopened(
     ca: str | os.PathLike[str] | None = None,
     **options: Any,
 ) -> tuple[TcpRpcClient, Client]:
-    """A client and its network. The network must be opened before the first call."""
+    """Create a client and its network. The network must be opened before the first call."""
     network = kind(cluster, routes, find_token(None, token, ca))
     return network, make_client(network, addresses, SystemRandom(), **options)
 
 
 def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
-    """In the first release, the argument `where` had the name `addresses`."""
+    """Let `call` accept `addresses`, which was the name of `where` in the first release."""
 
     @wraps(call)
     def renamed(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -58,7 +58,7 @@ Follow = Callable[[str], Awaitable[Sequence[str]]]
 
 
 def digest_of(addresses: Sequence[str]) -> int:
-    """A number for a set of addresses. Every release accepts one number at the end of a reply, but no list."""
+    """Hash a set of addresses to a number. Every release accepts one number at the end of a reply, but no list."""
     return int.from_bytes(blake2b("\n".join(sorted(set(addresses))).encode(), digest_size=7).digest(), "big")
 
 
@@ -70,7 +70,7 @@ class ControllerCaller(GroupCaller):
         super().__init__(rpc, 0, addresses, rng=rng)
         listed = addresses.others if isinstance(addresses, Contacts) else ()
         self.peers: Callable[[], Sequence[tuple[int, str]]] = lambda: listed
-        """Returns the group and the address of other peers of the cluster."""
+        """A function that returns the group and the address of other peers of the cluster."""
         self._is_unsure = isinstance(addresses, Contacts)
         """Whether the addresses come from a file or a command line, and may not be those of controllers."""
         self._guides: set[str] = set()
@@ -78,14 +78,14 @@ class ControllerCaller(GroupCaller):
         self._failures: dict[str, str] = {}
         """Why each address has given no reply, since the last reply."""
         self.epoch = 0
-        """The highest that a controller has told `ask_all`."""
+        """The highest epoch that a controller has told `ask_all`."""
         self._epochs: dict[str, int] = {}
-        """The last one that each has told."""
+        """The last epoch that each controller has told."""
         self._has_chosen = False
         self._unheard: tuple[str, ...] = ()
-        """Those that `choose` has left out because they were silent. Only `ask_all` asks them."""
+        """The controllers that `choose` has left out because they were silent. Only `ask_all` asks them."""
         self.in_doubt = False
-        """Since the last `look` the configuration has not helped a call. These controllers may be old ones."""
+        """Whether the configuration has failed to help a call since the last `look`. The controllers may then be old ones."""
         self._old_s = OLD_S
         self._given = self.addresses
         self._asked_at = -inf
@@ -95,7 +95,7 @@ class ControllerCaller(GroupCaller):
         self._told_at = -inf
         self._turns = 0
         self._answered: set[str] = set()
-        """Those that have answered the last `ask_all`."""
+        """The controllers that have answered the last `ask_all`."""
         self._confirmed: list[Any] | None = None
         """The last reply to `poll`, if it has confirmed the addresses."""
         self._unconfirmed = trio.lowlevel.ParkingLot()
@@ -141,7 +141,7 @@ class ControllerCaller(GroupCaller):
         return attempt
 
     async def _follow(self, address: str) -> Sequence[str]:
-        """The peer at this address is no controller: take those that it names instead. Returns all known addresses.
+        """Replace the address of a peer that is no controller by those that it names. Return all known addresses.
 
         Only a given address counts, and only if it was never a controller's. Another cluster may have got any other."""
         if address in self._given and address not in self._epochs:
@@ -173,7 +173,7 @@ class ControllerCaller(GroupCaller):
         return reply
 
     async def poll(self, method: int, args: list[Any], age_of: AgeOf) -> list[Any] | None:
-        """As `ask_all`, for one task that repeats a question. Only the leader is asked while nothing changes."""
+        """Ask as `ask_all` does, for one task that repeats a question. Only the leader is asked while nothing changes."""
         until = trio.current_time() + ALL_S
         if self._confirms(self._confirmed, self.addresses):
             with trio.move_on_after(LEADER_S), suppress(CallFailed, CodecError):
@@ -198,7 +198,7 @@ class ControllerCaller(GroupCaller):
             await self._unconfirmed.park()
 
     async def look(self, wait_s: float = ALL_S) -> Routing | None:
-        """The configuration, by `ask_all`. Where the controllers are now is found out afterwards."""
+        """Fetch the configuration with `ask_all`, and then find out where the controllers are now."""
         reply = await self.ask_all(QUERY, [None], lambda reply: _routing_in(reply).age, wait_s)
         if self._is_unsure and not (self._turns or self._epochs):
             with trio.move_on_after(wait_s):  # wait for all: the fastest peer may name old controllers
@@ -211,15 +211,16 @@ class ControllerCaller(GroupCaller):
         return None if reply is None else _routing_in(reply)
 
     async def look_through(self, group: GroupCaller | None) -> Routing | None:
-        """As `look`, but first ask this group for the controllers: old ones do not know the addresses of new ones. The
-        request goes to the peer that gets the client's calls anyway."""
+        """Do a `look`, but first ask this group for the controllers: old ones do not know the addresses of new ones.
+
+        The request goes to the peer that gets the client's calls anyway."""
         if group is not None:
             with trio.move_on_after(ALL_S):
                 await self._learn(group.gid, group.likely_leader, replace=False)
         return await self.look()
 
     async def routing(self) -> Routing:
-        """The configuration, from the first leader that answers. There is no deadline. Raises `Refused`."""
+        """Fetch the configuration from the first leader that answers. There is no deadline. Raises `Refused`."""
         body = await self.call(QUERY, [None], deadline_s=None)
         if code_in(body) is not Code.OK:
             raise Refused(f"the controllers refused a query: {body!r:.100}")
@@ -229,7 +230,7 @@ class ControllerCaller(GroupCaller):
             raise Refused(f"the controllers replied in another format: {error}") from error
 
     async def first_routing(self, wait_s: float) -> Routing:
-        """As `routing`, for a caller that knows no configuration to compare it with."""
+        """Fetch the configuration of the highest epoch, for a caller that knows none to compare it with."""
         found = await self.look(wait_s)
         while found is None:
             first = await self.routing()
@@ -299,7 +300,9 @@ class ControllerCaller(GroupCaller):
         return told
 
     def know(self, told: Sequence[str], *, replace: bool = True) -> None:
-        """A peer has told these addresses."""
+        """Add the addresses that a peer has told.
+
+        With `replace`, drop all others but the given ones and the likely leader's."""
         kept = (*self._given, self.likely_leader) if replace else self.addresses
         self.addresses = tuple(dict.fromkeys((*kept, *told)))
         self.denied = {known: why for known, why in self.denied.items() if known in self.addresses}
@@ -351,7 +354,7 @@ class _AskingAll:
 
 
 def router_of(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
-    """A router that asks these controllers."""
+    """Create a router that asks these controllers."""
     control = ControllerCaller(rpc, addresses, rng=rng)
 
     async def query() -> Routing:

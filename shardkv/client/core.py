@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 
 class ClientCore:
-    """What a `Client` is below its public methods."""
+    """The reads and writes below the public methods of a `Client`."""
 
     deadline_s: float | None
 
@@ -76,18 +76,18 @@ class ClientCore:
     # --- where the caller is -----------------------------------------------------------------------------------------
 
     def _writing(self, deadline_s: Any, keys: Collection[bytes], *, is_bulk: bool = False) -> Runner:
-        """`Runtime.run`, for work that writes. See `WriteOrder.run`."""
+        """Return the `Runner` for work that writes. See `WriteOrder.run`."""
         order = self._runtime.order
         return self._runtime.run if order is None else partial(order.run, self._deadline(deadline_s), keys, is_bulk)
 
     def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
-        """`_read`, from the caller's thread."""
+        """Do a `_read` from the caller's thread."""
         if (first := self._runtime.first) is not None:
             return first.alone(ReadRequest(first, method, args, of, self._deadline(deadline_s)))
         return self._runtime.run(partial(self._read, method, args, of, deadline_s, began=self._runtime.now()))
 
     async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
-        """`_write`, from the caller's thread."""
+        """Do a `_write` from the caller's thread."""
         if (direct := self._runtime.direct) and (reply := direct(command, self._deadline(deadline_s))):
             return result_of(reply, number_of)
         if (first := self._runtime.first) is not None:
@@ -98,7 +98,7 @@ class ClientCore:
         )
 
     async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
-        """`_transact`, from the caller's thread."""
+        """Do a `_transact` from the caller's thread."""
         if (direct := self._runtime.direct) and (reply := direct(command, self._deadline(deadline_s))):
             return result_of(reply, partial(outcome_of, command))
         if (first := self._runtime.first) is not None and (data := _unless_too_long(command)):
@@ -227,14 +227,14 @@ class ClientCore:
             await call_each(self._kept_values(), release)
 
     async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
-        """How many shards there are. Raises `Unavailable` if the controllers do not reply before the deadline."""
+        """Return the number of shards. Raises `Unavailable` if the controllers do not reply before the deadline."""
         limit = self._deadline(deadline_s)
         with trio.move_on_after(float("inf") if limit is None else limit):
             return len((await self._router.config()).shards)
         raise GroupFinder(self._router, 0).timeout(limit)
 
     async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
-        """One page of one shard."""
+        """Read one page of one shard."""
         in_flight = self._in_flight[self._router.owner(shard)]
         seconds = self._deadline(deadline_s)
 
@@ -254,7 +254,7 @@ def _unless_too_long(command: Transact) -> bytes | None:
 
 
 def _until(limit: float | None, began: float | None) -> AbstractContextManager[Any]:
-    """Ends a block at the deadline of its call."""
+    """Return a context manager that ends a block at the deadline of its call."""
     if limit is None:
         return _NO_DEADLINE
     return trio.move_on_after(limit) if began is None else trio.move_on_at(began + limit)

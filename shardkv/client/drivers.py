@@ -33,20 +33,20 @@ class Call(Protocol):
     began: float
 
     def prepare(self, method: int, args: list[Any], wait_s: float, until: float) -> int:
-        """Say what to send, how long to wait for the reply, and when the deadline is. Returns the length of the request."""
+        """Set what to send, how long to wait for the reply, and when the deadline is. Returns the length of the request."""
         ...
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
-        """After it was `sent`, in the client's loop: go on as `RpcClient.call` does."""
+        """Go on with a `sent` call in the client's loop, as `RpcClient.call` does."""
         ...
 
     def drop(self) -> None:
-        """Nobody wants the reply any more. It may be called at any time, and again."""
+        """Stop waiting for the reply. It may be called at any time, and again."""
         ...
 
 
 class Driver(Protocol):
-    """Makes calls where the caller is."""
+    """A way to make calls in the caller's task or thread."""
 
     now: Callable[[], float]
     """The clock of the client's loop."""
@@ -54,7 +54,7 @@ class Driver(Protocol):
     """Whether the program can keep a call from going on while the client's loop runs."""
 
     def call(self, address: str, gid: int) -> Call | None:
-        """A call that is not made yet. None if there is no open connection with room, or if this caller cannot use it."""
+        """Return an unsent call, or None if there is no open connection with room that this caller can use."""
         ...
 
     def soon(self, call: Callable[[], object]) -> None:
@@ -70,7 +70,7 @@ class Driver(Protocol):
 
 
 class TrioDriver:
-    """For callers in the client's own loop."""
+    """The `Driver` for callers in the client's own loop."""
 
     may_stall = False
 
@@ -132,7 +132,7 @@ class _TrioCall:
 
 
 class ThreadDriver:
-    """For any number of threads. Each has a connection of its own for the time of a call."""
+    """The `Driver` for any number of threads. Each has a connection of its own for the time of a call."""
 
     may_stall = True
 
@@ -185,7 +185,7 @@ class ThreadDriver:
 
 
 class _Over:
-    """To await this does not suspend."""
+    """An awaitable that does not suspend."""
 
     def __await__(self) -> Any:
         return iter(())

@@ -54,7 +54,9 @@ class ExpiryScan(Scan):
         return page or await self._ask_for_each(await super()._read_page(shard, start, most))
 
     async def _ask_for_each(self, page: Page) -> Page:
-        """Peers before 0.7.0 tell the expiry of only one key at a time. A key that is gone by then is left out."""
+        """Ask for each row's expiry in a request of its own, as peers before 0.7.0 need.
+
+        Leave out keys that are gone by then."""
 
         async def ask(row: Row) -> Row:
             left_ms = read_result(await self._read(Method.TTL, [row.key], row.key), ttl_ms_of)

@@ -135,19 +135,19 @@ class Request(Generic[T]):
         raise NotImplementedError
 
     def settle(self, now: float) -> bool:
-        """The wait has ended. Returns `is_over`."""
+        """Judge the first attempt after its wait has ended, and return `is_over`."""
         raise NotImplementedError
 
     def result(self) -> T:
-        """What the client's loop would return or raise."""
+        """Return or raise the outcome, as the client's loop would."""
         raise NotImplementedError
 
     def in_loop(self, *, is_prepared: bool = False) -> Awaitable[T]:
-        """Do it in the client's loop, or the rest of it."""
+        """Do the request, or the rest of it, in the client's loop."""
         raise NotImplementedError
 
     async def go_on(self) -> T:
-        """The outcome, after the first attempt. Unless the request `is_over`, this is for the client's loop."""
+        """Finish the request after its first attempt. Unless it `is_over`, call this in the client's loop."""
         if self.is_over:
             return self.result()
         in_flight, silent = self._in_flight, False
@@ -167,7 +167,7 @@ class Request(Generic[T]):
             self._in_flight.leave_outside(self)
 
     def give_up(self) -> None:
-        """The caller does not wait any longer. It may be called again."""
+        """Abandon the first attempt, and free its places. It may be called again."""
         call = self._call
         call.drop()
         self.leave()
@@ -176,7 +176,7 @@ class Request(Generic[T]):
 
 
 class ReadRequest(Request[Reply]):
-    """The arguments are those of `Client._read`."""
+    """A read, with the arguments of `Client._read`."""
 
     __slots__ = ("_args", "_method", "_of")
 
@@ -204,7 +204,7 @@ class ReadRequest(Request[Reply]):
 
 
 class WriteRequest(Request[T]):
-    """The arguments are those of `Client._send`."""
+    """A write, with the arguments of `Client._send`."""
 
     __slots__ = ("_command", "_data", "_decode", "_write")
 
@@ -255,7 +255,7 @@ class WriteRequest(Request[T]):
 
 
 class FirstAttempts:
-    """Makes the first attempts of one client."""
+    """The maker of the first attempts of one client."""
 
     def __init__(self, client: Retrier, driver: Driver) -> None:
         self.client = client

@@ -83,17 +83,17 @@ class Attempt:
 
 
 def next_attempt_s(attempt_s: float, attempt: Attempt) -> float:
-    """How long the attempt after this one may take."""
+    """Return how long the attempt after this one may take."""
     return min(2 * attempt_s, ATTEMPT_MAX_S) if attempt.timed_out else attempt_s
 
 
 def after_a_lost_reply(refused: Refused) -> Maybe:
-    """The error of a write that is refused now, for example because its token was removed."""
+    """Make the error of a write that is refused now, for example because its token was removed."""
     return Maybe(f"an earlier attempt may have taken effect; this one was refused: {refused}")
 
 
 def another_format(error: CodecError) -> Refused:
-    """The error of a read whose reply cannot be decoded."""
+    """Make the error of a read whose reply cannot be decoded."""
     return Refused(f"the server replied in another format: {error}")
 
 
@@ -107,7 +107,7 @@ class RoundTrip:
         self.deviation_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """A reply took this long."""
+        """Update the estimate with the time that a reply took."""
         if self.smoothed_s:
             self.deviation_s += (abs(seconds - self.smoothed_s) - self.deviation_s) / 4
             self.smoothed_s += (seconds - self.smoothed_s) / 8
@@ -116,8 +116,8 @@ class RoundTrip:
 
     @property
     def late_s(self) -> float:
-        """A reply is late after this time: four deviations above the smoothed time, but at least 1.5 times the
-        smoothed time."""
+        """The time after which a reply is late: four deviations above the smoothed time, but at least 1.5 times the smoothed
+        time."""
         if not self.smoothed_s:
             return FIRST_LATE_S
         return max(self.smoothed_s + max(4 * self.deviation_s, self.smoothed_s / 2), SHORTEST_LATE_S)
@@ -155,19 +155,22 @@ repeats_calls = ContextVar("repeats_calls", default=False)
 
 
 def is_endless() -> bool:
-    """Whether this task waits without a deadline."""
+    """Return whether this task waits without a deadline."""
     return repeats_calls.get() or trio.current_effective_deadline() == inf
 
 
 class LongWaits:
-    """Warns of a client's waits without a deadline, which have no error that could tell the cause. They report where they try
-    again anyway: a timer or a task would change the course of a simulation."""
+    """The warnings about a client's waits without a deadline, which have no error that could tell the cause.
+
+    They report where they try again anyway: a timer or a task would change the course of a simulation."""
 
     def __init__(self) -> None:
         self._warned_at = -inf
 
     def warn(self, why: str, refusal: str, since: float = -inf) -> None:
-        """This task has failed `since` then, and tries again. A `refusal` is logged instead of `why`."""
+        """Log a warning, if one is due, for a task that has failed `since` then and tries again.
+
+        A `refusal` replaces `why`."""
         now = trio.current_time()
         if now >= since + WARN_S and now >= self._warned_at + WARN_AGAIN_S and is_endless():
             import logging  # slow to load, and hardly ever needed
@@ -179,7 +182,7 @@ class LongWaits:
 
 
 class GroupCaller:
-    """Calls one group, in any number of tasks at once. To cancel a task ends only its own call."""
+    """The caller of one group, in any number of tasks at once. To cancel a task ends only its own call."""
 
     def __init__(self, rpc: RpcClient, gid: int, addresses: Sequence[str], *, rng: Random) -> None:
         if not addresses:
@@ -193,7 +196,7 @@ class GroupCaller:
         self.likely_leader = addresses[0]
         """The peer that probably leads."""
         self._trips: defaultdict[int, RoundTrip] = defaultdict(RoundTrip)
-        """By method: a page of a shard takes longer than a get."""
+        """The round trips by method: a page of a shard takes longer than a get."""
         self._repeats = REPEATS_MAX
         """How many requests may be repeated now."""
         self.why = "nobody was asked yet"
@@ -211,16 +214,18 @@ class GroupCaller:
         """How many attempts were cancelled since the last reply, when theirs was late."""
         self._replied_at = float("-inf")
         self._attempts = 0
-        """Those in progress, without those that may take any time."""
+        """The number of attempts in progress, without those that may take any time."""
         self._line, self._session_line = trio.lowlevel.ParkingLot(), trio.lowlevel.ParkingLot()
         self._lines = (self._line, self._session_line)
         self.waits: LongWaits | None = None
-        """Warns if a `call` has no deadline. Not for a router's query, whose callers have their own deadlines."""
+        """The source of warnings if a `call` has no deadline.
+
+        Not for a router's query, whose callers have their own deadlines."""
         self.is_crowded = False
         """Whether a caller with many calls should `wait_turn` before its next attempt."""
 
     def refusal(self) -> str:
-        """Why the group does not reply, if a refusal is among the reasons; otherwise ""."""
+        """Return why the group does not reply, if a refusal is among the reasons; otherwise ""."""
         refusals = [str(failed) for failed in self._turned_away.copy().values()]  # other threads clear it
         return self.why if self.why in refusals else "".join(f"{one}; last: {self.why}" for one in refusals[:1])
 
@@ -231,7 +236,7 @@ class GroupCaller:
         await (self._session_line if in_session else self._line).park()
 
     def _wake_next(self) -> bool:
-        """False if nobody waits."""
+        """Wake one waiting call, from the two lines in turn. Return False if nobody waits."""
         self._lines = self._lines[1], self._lines[0]
         return any(line.unpark() for line in self._lines)
 
@@ -299,12 +304,12 @@ class GroupCaller:
         return attempt
 
     def wait_s(self, method: int, deadline_s: float | None) -> float:
-        """How long a caller waits for a reply before it is late, or the deadline is there."""
+        """Return how long a caller waits for a reply before it is late, or the deadline is there."""
         late_s = self._trips[method].late_s
         return late_s if deadline_s is None or late_s < deadline_s else deadline_s
 
     def replied(self, server: str, method: int, now: float, seconds: float | None) -> None:
-        """A peer has answered a request after this time. None: the caller has come too late to tell."""
+        """Record that a peer has answered after `seconds`, which is None if the caller has come too late to tell."""
         if self.wrong_servers or self.denied or self._turned_away:
             self._turned_away.clear()
             self.denied.clear()
@@ -316,8 +321,10 @@ class GroupCaller:
             self._repeats = min(self._repeats + REPEATS_PER_ANSWER, REPEATS_MAX)
 
     def gave_up(self, server: str, began: float, waited_s: float) -> None:
-        """An attempt was cancelled. The caller's deadlines may always be before those of the attempts, so that counts against
-        the peer. But not if others were answered meanwhile: then it may be this process that is slow."""
+        """Count a cancelled attempt against its peer, because the caller's deadlines may always end before an attempt's
+        timeout.
+
+        It does not count if others were answered meanwhile: then it may be this process that is slow."""
         if waited_s > SHORTEST_LATE_S and self._replied_at <= began:
             self.given_up += 1
             self._next_after(server)
@@ -401,7 +408,7 @@ class GroupCaller:
             self.addresses = (*self.addresses, leader)
 
     def may_repeat(self) -> bool:
-        """Whether one more request may be repeated now. If so, it is counted."""
+        """Use up one repeat, or return False if none is left."""
         allowed = self._repeats >= 1
         self._repeats -= allowed
         return allowed
@@ -411,12 +418,12 @@ class GroupCaller:
             self.likely_leader = self.other_than(server)
 
     def other_than(self, server: str) -> str:
-        """The next peer after this one."""
+        """Return the next peer after this one."""
         at = self.addresses.index(server) if server in self.addresses else -1
         return self.addresses[(at + 1) % len(self.addresses)]
 
     def pause(self, failures: int) -> float:
-        """How long to wait after this many attempts without a reply. There is no pause until all peers were asked."""
+        """Return how long to wait after this many attempts without a reply. There is no pause until all peers were asked."""
         rounds, within = divmod(failures, len(self.addresses))
         if within or not rounds:
             return 0.0
@@ -474,7 +481,9 @@ class GroupCaller:
         raise self._timed_out(Maybe if effect and uncertain else Unavailable, deadline_s)
 
     def _timed_out(self, kind: type[Maybe | Unavailable], deadline_s: float | None) -> Maybe | Unavailable:
-        """The error at a deadline. A refusal is its cause, if there was one: that does not show that the group is lost."""
+        """Make the error at a deadline.
+
+        A refusal is its cause, if there was one: that does not show that the group is lost."""
         for failed in self._turned_away.copy().values():
             error = kind(f"calls to group {self.gid} were refused for {deadline_s:g} s: {self.refusal()}")
             error.__cause__ = failed
@@ -506,8 +515,9 @@ class _RepeatedRequest:
         self._ended, self._next = trio.open_memory_channel[tuple[str, Attempt]](float("inf"))
 
     async def run(self, server: str, began: float, first: StillOut) -> Attempt:
-        """The outcome of the first request that got a useful reply. It is `uncertain` if another one may have taken
-        effect."""
+        """Return the outcome of the first request that got a useful reply.
+
+        It is `uncertain` if another one may have taken effect."""
         async with trio.open_nursery() as nursery:
             self._wait(nursery, server, began, first.reply(self._request.until - trio.current_time()))
             attempt = await self._first_answer(nursery, server)

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class InFlightBytes:
-    """Limits how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call goes
+    """A limit on how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call goes
     ahead whatever its size.
 
     While the group does not reply, the limit doubles with each call that fails, until none is left. Otherwise the calls
@@ -81,18 +81,18 @@ class InFlightBytes:
         return taken
 
     def enter_outside(self, call: object, size: int | None) -> bool:
-        """As `enter`, but in any thread. False if the call would have to wait."""
+        """Take space as `enter` does, but in any thread. Return False if the call would have to wait."""
         if self._line or self._full(size, sum(self._outside.copy().values())):
             return False
         self._outside[call] = self.expected if size is None else size
         return True
 
     def leave_outside(self, call: object) -> int:
-        """Returns what it had taken. It may be called again."""
+        """Free the space of a call of `enter_outside`, and return its size. It may be called again."""
         return self._outside.pop(call, 0)
 
     def take_over(self, call: object) -> int:
-        """A call of `enter_outside` goes on in the client's loop. Returns what was taken, for `leave`."""
+        """Move a call of `enter_outside` to the client's loop. Return what it has taken, for `leave`."""
         taken = self.leave_outside(call)
         self._taken += taken
         return taken
@@ -123,7 +123,7 @@ class InFlightBytes:
         return taken > 0 and taken + (self.expected if size is None else size) > self._doubled * self._window.size_bytes
 
     def leave(self, taken: int, *, silent: bool = False) -> None:
-        """A call has ended. `silent`: the group did not reply."""
+        """Free the space of a call that has ended. `silent` means that the group did not reply."""
         self._taken -= taken
         self._doubled = 2 * self._doubled if silent and (self._taken or self._line) else 1
         if self._line:
@@ -132,8 +132,10 @@ class InFlightBytes:
 
     @contextmanager
     def behind_others(self, began: float, deadline_s: float) -> Iterator[None]:
-        """Ends a block that reads a page at its deadline. Nobody knows how long pages are before they come, so more may be
-        on their way than fit. If an earlier one arrives late, this one has waited behind it, and its deadline starts then."""
+        """End a block that reads a page at its deadline.
+
+        Nobody knows how long pages are before they come, so more may be on their way than fit. If an earlier one arrives
+        late, this one has waited behind it, and its deadline starts then."""
         with trio.move_on_at(began + deadline_s) as scope:
             self._pages[scope] = began, deadline_s
             try:
@@ -146,7 +148,7 @@ class InFlightBytes:
                         other.deadline = now + its_deadline_s
 
     def learn_size(self, size: int) -> None:
-        """A call whose size was unknown has returned this many bytes."""
+        """Update `expected` with the bytes that a call of unknown size has returned."""
         self.expected = max(size, self.expected * 7 // 8)
 
 

@@ -109,10 +109,12 @@ class Lock:
         self._deadline_s = deadline_seconds(deadline_s)
         deadline_seconds(client.deadline_s)  # the release needs it
         self._turn = trio.Semaphore(1)
-        """One of the callers that share this object has it. It keeps it until its block ends, also if the lock is lost."""
+        """The turn among the callers that share this object.
+
+        A caller keeps it until its block ends, also if the lock is lost."""
         self._news = _News()
         self._hold: _Hold | None = None
-        """That of the caller who got the lock last."""
+        """The hold of the caller who got the lock last."""
 
     @property
     def token(self) -> int:
@@ -165,7 +167,7 @@ class Lock:
             hold.end(with_turn=True)  # it was lost before the caller's thread or loop could go on
 
     def _in(self, seconds: float | None) -> float:
-        """A deadline on the loop's clock. The caller fixes it, so the wait for the loop counts."""
+        """Return a deadline on the loop's clock. The caller fixes it, so the wait for the loop counts."""
         return inf if seconds is None else self._caller._runtime.now() + seconds
 
     async def _leave(self, hold: _Hold, *, with_turn: bool) -> None:
@@ -200,7 +202,9 @@ class Lock:
 
 
 def _machine_s() -> float:
-    """A clock that also counts while the machine is suspended. Where Linux's is missing, the monotonic one is the best."""
+    """Read a clock that also counts while the machine is suspended.
+
+    Where Linux's is missing, the monotonic one is the best."""
     for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
         if hasattr(time, name):
             return time.clock_gettime(getattr(time, name))
@@ -216,7 +220,7 @@ class _Moment(NamedTuple):
     """None in virtual time, which has nothing to do with the machine's."""
 
     def age_s(self) -> float:
-        """The seconds since then, by the clock that has counted more."""
+        """Return the seconds since then, by the clock that has counted more."""
         age_s = self.clock.current_time() - self.loop_s
         return age_s if self.machine_s is None else max(age_s, _machine_s() - self.machine_s)
 
@@ -227,7 +231,7 @@ def _now() -> _Moment:
 
 
 def _way_here() -> Callable[[Callable[[], None]], object]:
-    """A function that makes a call in this loop of Trio, from any thread, unless the loop has ended."""
+    """Return a function that makes a call in this loop of Trio, from any thread, unless the loop has ended."""
     token, soon = trio.lowlevel.current_trio_token(), soon_here()
 
     def is_here() -> bool:
@@ -240,7 +244,7 @@ def _way_here() -> Callable[[Callable[[], None]], object]:
 
 
 class Holds(set["_Hold"]):
-    """Those of a client whose task runs."""
+    """A client's holds whose tasks are running."""
 
     async def wait_until_given(self, seconds: float) -> None:
         """Wait for the keys that nobody wants any more."""
@@ -259,7 +263,7 @@ class _Place:
         self._key = key
         self._value = value
         self._is_answered = False
-        """It waits at a leader which has said that others come first."""
+        """Whether it waits at a leader which has said that others come first."""
 
     async def ask(self) -> int | None:
         """Join the queue, or keep the place. Returns about how many come first, or None if the peer has no queue for this
@@ -309,10 +313,10 @@ class _News:
     held_at: float = -inf
     """When the lock was last known to be held. Infinite from when this caller gets it until its turn ends."""
     watch: Watch | _Place | None = None
-    """With this it waits for another holder."""
+    """The watch or the place with which it waits for another holder."""
 
     def is_held(self) -> bool:
-        """Whether somebody is known to have the lock."""
+        """Return whether somebody is known to have the lock."""
         return (self.watch is not None and self.watch._is_answered) or trio.current_time() - self.held_at < SILENT_S
 
 
@@ -332,7 +336,7 @@ class _Hold:
         self._value = b""
         """What this holder writes into the key."""
         self._asked: _Moment | None = None
-        """Before the request with which the servers last gave or prolonged the lock."""
+        """The moment before the request with which the servers last gave or prolonged the lock."""
         self._is_over = self._is_ended = self._has_turn = self._may_be_stored = False
         self._place: _Place | None = None
         """Set while the leader may have this waiter in its queue."""
@@ -343,19 +347,19 @@ class _Hold:
         self.guard: object = None
         """See `sync_lock._Exit`."""
         self.keeps: object = None
-        """Keeps a `SyncClient` open while the lock is held, also if the program has dropped both."""
+        """A reference that keeps a `SyncClient` open while the lock is held, also if the program has dropped both."""
         self._scope = trio.CancelScope()
         self._decided, self._given = trio.Event(), trio.Event()
 
     def left_s(self) -> float:
-        """How long the lock is certainly held. Once this was 0, it stays so."""
+        """Return how long the lock is certainly held. Once this was 0, it stays so."""
         left_s = 0.0 if self._asked is None else self._sure_s - self._asked.age_s()
         if left_s <= 0:
             self._is_over = True
         return 0.0 if self._is_over else left_s
 
     def end(self, *, with_turn: bool) -> None:
-        """The caller does not want the lock any more. It may be called again, and before `get` has begun."""
+        """Give the lock up, or stop waiting for it. It may be called again, and before `get` has begun."""
         self._is_over = self._is_ended = True
         self.token = 0
         if self._in_loop is not None:
@@ -526,7 +530,7 @@ class _Hold:
 
     @contextmanager
     def _waiting(self, watch: Watch | _Place) -> Iterator[None]:
-        """In this block the lock counts as held by somebody else, as long as the servers answer `watch`."""
+        """Count the lock as held by somebody else during this block, as long as the servers answer `watch`."""
         self._news.watch = watch
         self._why = "no answer any more; earlier somebody else held it"
         try:
@@ -538,7 +542,7 @@ class _Hold:
                 self._news.held_at = max(self._news.held_at, trio.current_time())
 
     async def _keep(self) -> None:
-        """Return when the lock is lost."""
+        """Renew the lock until it is lost."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._renew)
             await self._wait_until_left(0)
@@ -586,12 +590,12 @@ class _TrioBlock:
         self._in_loop(self._scope.cancel)
 
     async def end(self, kind: Any, error: Any, trace: Any) -> bool:
-        """Whether the block ended because it was cancelled here."""
+        """Leave the block, and return whether `cancel` has ended it."""
         return bool(self._scope.__exit__(kind, error, trace))
 
 
 class _AsyncioBlock:
-    """The same in a task of asyncio."""
+    """A block that can be cancelled, in a task of asyncio."""
 
     def begin(self) -> None:
         asyncio = sys.modules["asyncio"]

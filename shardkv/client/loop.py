@@ -30,7 +30,7 @@ EXITING = "this process is exiting, so its clients are closed"
 
 class _Clock(trio.abc.Clock):
     def start_clock(self) -> None:
-        """It runs already."""
+        """Do nothing: the clock runs already."""
 
     current_time = staticmethod(now)  # a put reads it five times
 
@@ -45,7 +45,7 @@ class Door:
         self.nursery = nursery
         self.thread = current_thread()
         self.closers: set[Callable[[], None]] = set()
-        """One for each task of the nursery. It makes that task end."""
+        """For each task of the nursery, a function that makes it end."""
         self.is_ending = self._is_shut = False
         self._calls: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._bell, self._button = socket.socketpair()
@@ -84,7 +84,7 @@ class Door:
             call(*args)
 
     def end(self) -> None:
-        """In the loop: let all tasks end, and then the loop."""
+        """Let all tasks end, and then the loop. Call it in the loop."""
         self.is_ending = True
         for close in list(self.closers):
             close()
@@ -99,7 +99,7 @@ class Door:
 
 
 class SimulatedDoor(Door):
-    """On an asyncio host of a simulated world, Trio tasks of that host stand for the loop's thread. `start` starts one."""
+    """The `Door` on a simulated asyncio host, whose Trio tasks stand for the loop's thread. `start` starts such a task."""
 
     def __init__(self, start: Callable[..., None]) -> None:
         self.nursery = cast("trio.Nursery", SimpleNamespace(start_soon=start))
@@ -117,7 +117,7 @@ class SimulatedDoor(Door):
 
 
 class Loop:
-    """It starts with the first call, in about a millisecond, and ends with the process."""
+    """The background loop. It starts with the first call, in about a millisecond, and ends with the process."""
 
     def __init__(self) -> None:
         self._door = ProcessLocal(dict[None, Door], lambda door: door[None].leave() if door else None)
@@ -125,8 +125,10 @@ class Loop:
         self._exiting = ProcessLocal(set[Door])
 
     def started(self) -> Door:
-        """Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the
-        same time start a thread each, and all but one of these end at once. So none of them waits for another."""
+        """Start the loop unless it runs, and return its door.
+
+        Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the same
+        time start a thread each, and all but one of these end at once. So none of them waits for another."""
         if not self._door():
             _check_threads()
             failures: SimpleQueue[BaseException | None] = SimpleQueue()
@@ -138,7 +140,7 @@ class Loop:
         return self._door()[None]
 
     def is_here(self) -> bool:
-        """Whether this is the loop's thread."""
+        """Return whether this is the loop's thread."""
         return bool(door := self._door()) and door[None].thread.ident == get_ident()
 
     def end(self) -> None:
@@ -151,7 +153,7 @@ class Loop:
                 door.thread.join()
 
     def end_a_daemon(self) -> None:
-        """Where a call fails. If the exit has closed the clients, a daemon thread ends without a traceback."""
+        """End a daemon thread without a traceback if the exit has closed the clients. Call it where a call fails."""
         if self._exiting() and current_thread().daemon and not self.is_here():
             raise SystemExit
 
@@ -185,7 +187,7 @@ def _check_threads() -> None:
 
 
 def soon_here() -> Callable[..., object]:
-    """In any loop of Trio: a function with which other threads make a call there, unless that loop has ended."""
+    """Return a function with which other threads make a call in the present Trio loop, unless that has ended."""
     if loop.is_here():
         return loop.started().soon
     token = trio.lowlevel.current_trio_token()
@@ -198,8 +200,9 @@ def soon_here() -> Callable[..., object]:
 
 
 class _AfterAtexit:
-    """Ends the loop after all functions of `atexit`, whenever they were registered. Python drops their arguments when it has
-    called the last one, and only then stops the daemon threads."""
+    """An object that ends the loop after all functions of `atexit`, whenever they were registered.
+
+    Python drops their arguments when it has called the last one, and only then stops the daemon threads."""
 
     def __del__(self) -> None:
         if not sys.is_finalizing():

@@ -81,7 +81,7 @@ class Sender(Protocol):
 
 
 async def get_many(client: Sender, keys: Mapping[K, bytes], limit: float | None) -> dict[K, Versioned | KvError]:
-    """`keys` has the bytes of each key. See `Client.get_many`."""
+    """Read keys in batches. `keys` has the bytes of each key. See `Client.get_many`."""
     found = await _Gets(client, limit, client._runtime.run).run(list(dict.fromkeys(keys.values())))
     return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
 
@@ -95,7 +95,7 @@ class Puts(NamedTuple, Generic[K]):
     values: Sequence[bytes]
 
     def only(self, places: Sequence[int]) -> Puts[K]:
-        """Some of them."""
+        """Return the puts at these indices."""
         return Puts(
             [self.keys[at] for at in places], [self.raw[at] for at in places], [self.values[at] for at in places]
         )
@@ -177,7 +177,7 @@ class _Batch(NamedTuple):
     moved: bool = False
     request: Request[Any] | None = None
     size: int = 0
-    """For `InFlightBytes`, if it is known already."""
+    """The bytes that it counts in `InFlightBytes`; 0 if that is not known yet."""
 
 
 class _Silence:
@@ -188,7 +188,7 @@ class _Silence:
         self.why: dict[int, str] = {}
 
     def answered(self, who: int) -> None:
-        """It has answered a request."""
+        """Record that this shard or group has answered a request."""
         self.answers[who] += 1
         self.why.pop(who, None)
 
@@ -212,15 +212,15 @@ class _Batches(Generic[T]):
         """The least that a key counts in `InFlightBytes`."""
 
     def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
-        """The batches for the keys of one group."""
+        """Divide the keys of one group into batches."""
         raise NotImplementedError
 
     def _size(self, batch: _Batch) -> int:
-        """For `InFlightBytes`."""
+        """Return the bytes that a batch counts in `InFlightBytes`."""
         raise NotImplementedError
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
-        """What `_send` would send."""
+        """Make the request that `_send` would send, for a first attempt."""
         raise NotImplementedError
 
     async def _send(self, batch: _Batch) -> list[_Batch]:
@@ -228,7 +228,7 @@ class _Batches(Generic[T]):
         raise NotImplementedError
 
     async def run(self, keys: Sequence[bytes]) -> Mapping[bytes, T | KvError]:
-        """The result of each key. No key may come twice."""
+        """Do the call, and return the result of each key. No key may come twice."""
         if not await self._in_caller(keys):
             await self._run(partial(self._in_loop, keys))
         self._run = partial(going_on, self._first_run)
@@ -268,7 +268,7 @@ class _Batches(Generic[T]):
             await going_on(self._client._runtime.run, finish)
 
     def _is_small(self, batch: _Batch) -> bool:
-        """Whether it is worth the time to make its `_request`."""
+        """Return whether a batch may fit into a first attempt, so that it is worth making its `_request`."""
         return True
 
     async def _in_loop(self, keys: Sequence[bytes]) -> None:
@@ -374,7 +374,7 @@ class _Puts(_Batches[int]):
     ttl_ms: int | None
 
     def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
-        """The shards take turns, so that one that is moving does not take all places."""
+        """Make batches in which the shards take turns, so that one that is moving does not take all places."""
         turns = zip_longest(*(self._of_shard(shard, keys) for shard, keys in by_shard.items()))
         return [batch for turn in turns for batch in turn if batch is not None]
 
@@ -397,8 +397,9 @@ class _Puts(_Batches[int]):
         return sum([len(self.values[key]) for key in batch.keys]) < REQUEST_BYTES
 
     def _write(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
-        """The first arguments of `Client._send`. That looks only at the type and the shard of the command, so the first step
-        stands for all."""
+        """Return the first arguments of `Client._send`.
+
+        That looks only at the type and the shard of the command, so the first step stands for all."""
         value = self.values[keys[0]]
         if len(keys) == 1 and self.ttl_ms is None:
             put = Put(keys[0], value)
@@ -480,7 +481,7 @@ class _Gets(_Batches[Versioned | None]):
         return [*self._parts(postponed, keys_per_reply), *self._by_shard(elsewhere)]
 
     def _failed(self, batch: _Batch, error: KvError) -> list[_Batch]:
-        """Meanwhile the client may have learned that some of the shards are not in the silent group."""
+        """Fail only the keys of the silent group: the client may have learned meanwhile that some shards are elsewhere."""
         if isinstance(error, Refused):
             return super()._failed(batch, error)
         gid, left = self._owner(batch.shard), []

@@ -59,8 +59,10 @@ class _Unshown(str):
 def find_token(
     folder: Path | None = None, text: str | None = None, ca: str | os.PathLike[str] | None = None
 ) -> Token | None:
-    """The token that this process should use, with its certificate authority; see `Options`. The arguments are the
-    cluster's directory, the token and the authority, if the caller has named them. Raises `ValueError`."""
+    """Find the token that this process should use, with its certificate authority; see `Options`.
+
+    The arguments are the cluster's directory, the token and the authority, if the caller has named them. Raises
+    `ValueError`."""
     folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_FOLDER)
     if text is None:
         token = _default_token(folder)
@@ -102,7 +104,7 @@ def _default_ca(folder: Path) -> str | Path:
 
 
 def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
-    """The addresses of the controllers, and the options, with what the cluster's directory says. Raises `ValueError`."""
+    """Return the controllers' addresses and the options, completed from the cluster's directory. Raises `ValueError`."""
     if unknown := sorted(options.keys() - Options.__annotations__.keys()):
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None

@@ -27,19 +27,20 @@ class Present(Generic[C]):
 
 
 class Presence(Generic[C]):
-    """A `SyncClient` and its locks, watches and scans refer to this. In the loop, only a lock that is held does. When this
-    is dropped, the client of this process is closed."""
+    """The clients of one `SyncClient`, by process. Dropping this object closes the client of this process.
+
+    The `SyncClient` and its locks, watches and scans refer to it. In the loop, only a lock that is held does."""
 
     def __init__(self, make: Callable[[], Present[C]]) -> None:
         """`make` must open nothing: it may be called in vain."""
         self.is_kept = False
-        """The program has the client itself, or has closed it. So it is not closed with this object."""
+        """Whether the program has the client itself, or has closed it. So it is not closed with this object."""
         self._make = make
         self._by_process: dict[int, Present[C]] = {}
         self._is_closed = False
 
     def here(self) -> Present[C]:
-        """That of this process. It may not be open."""
+        """Return the client of this process, which may not be open yet."""
         process = os.getpid()
         _used().add(self)
         present = self._by_process.get(process) or self._by_process.setdefault(process, self._make())
@@ -48,14 +49,14 @@ class Presence(Generic[C]):
         return present
 
     def ready(self) -> C:
-        """The client of this process, ready for a call. Raises what its opening raises."""
+        """Return the client of this process, ready for a call. Raises what its opening raises."""
         present = self._by_process.get(os.getpid())
         if present is None or self._is_closed:
             present = self.here()
         return present.client if present.is_ready else self.opened()
 
     def opened(self) -> C:
-        """The same, when it is open."""
+        """Open the client of this process unless it is open, and return it."""
         present = self.here()
         if not present.background.is_open:
             with suppress(StopIteration):
@@ -75,7 +76,9 @@ class Presence(Generic[C]):
         return {**vars(self), "_by_process": {}, "is_kept": self._is_closed}
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        """In a cycle of garbage, other finalizers may run after this one, and use the client. A new object is no part of that
+        """Leave the closing to a `_Closer`.
+
+        In a cycle of garbage, other finalizers may run after this one, and use the client. A new object is no part of that
         garbage, so it lives until they all have run. At the exit, the loop has ended, and globals may be gone."""
         if not is_finalizing() and vars(self).get("_by_process") and not self.is_kept:
             self._last = _Closer([present.background for present in self._by_process.values()])
@@ -113,7 +116,7 @@ class PerProcess(Generic[T]):
         self._by_client = {client: self.latest}
 
     def ready(self) -> T:
-        """The one of this process. See `Presence.ready`."""
+        """Return the lock, watch or scan of this process. See `Presence.ready`."""
         client = self._presence.ready()
         if client not in self._by_client:
             self._by_client.setdefault(client, self._make(client))

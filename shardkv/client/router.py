@@ -80,17 +80,17 @@ class Routing:
 
     @property
     def age(self) -> tuple[int, int]:
-        """Of two configurations, that with the higher value counts."""
+        """The epoch and the number. Of two configurations, that with the higher value counts."""
         return self._epoch, self.current.num
 
     def owner(self, shard: int, *, ahead: bool) -> int:
-        """The group that owns `shard`. With `ahead`, the group that will own it after the running change."""
+        """Return the group that owns `shard`. With `ahead`, the group that will own it after the running change."""
         config = self.next if ahead and self.next is not None else self.current
         return config.shards[shard]
 
 
 def encode_routing(routing: Routing) -> list[Any]:
-    """The fields of the OK reply to QUERY."""
+    """Encode the fields of the OK reply to QUERY."""
     following = None if routing.next is None else routing.next.to_json()
     fields = [routing.current.to_json(), following, [[gid, list(a)] for gid, a in sorted(routing.addresses.items())]]
     return [*fields, routing._epoch] if routing._epoch else fields
@@ -116,7 +116,7 @@ def decode_routing(fields: list[Any]) -> Routing:
 
 
 def routing_of(reply: Reply) -> Routing:
-    """The OK reply to QUERY. Raises `CodecError`."""
+    """Decode the OK reply to QUERY. Raises `CodecError`."""
     return replace(decode_routing(list(reply.fields)), _epoch=reply.tick or 0)
 
 
@@ -174,14 +174,14 @@ class Router:
         """How long the last call that has waited for a query can let it wait for a silent controller: half of its time."""
         self._routing: Routing | None = None
         self._asking: trio.CancelScope | None = None
-        """Around the query that runs."""
+        """The scope around the query that runs."""
         self._asked = trio.Event()
         self._waiting = 0
         """How many calls wait for the query."""
         self.answers = 0
         """How many queries have ended with a configuration or an error."""
         self.failure: Exception | None = None
-        """The error of the last one."""
+        """The error of the last query."""
         self.is_closed = False
         """Whether the network is closed. Calls of other tasks may still run, and would try for ever."""
         self._groups: dict[int, GroupCaller] = {}
@@ -189,11 +189,11 @@ class Router:
         self.waits = LongWaits()
 
     async def config(self) -> ShardConfig:
-        """The configuration. The controllers are asked only if none is known yet."""
+        """Return the configuration. The controllers are asked only if none is known yet."""
         return (self._routing or await self.refresh()).current
 
     def shard_of(self, key: bytes) -> int:
-        """The shard of a key. `config` must have returned before."""
+        """Return the shard of a key. `config` must have returned before."""
         assert self._routing is not None
         return shard_of(key, len(self._routing.current.shards))
 
@@ -256,14 +256,14 @@ class Router:
         }
 
     def _is_outdated(self, hint: Hint) -> bool:
-        """Whether the hint names a group that may have been given up since. Its old peers might still answer."""
+        """Return whether the hint names a group that may have been given up since. Its old peers might still answer."""
         routing = self._routing
         if routing is None or routing.addresses.get(hint.gid or 0):
             return False
         return hint.num <= routing.current.num or hint.gid in routing.addresses
 
     def refuses(self, routing: Routing) -> bool:
-        """Whether this is from controllers that a rebuild has replaced, or that wait for one."""
+        """Return whether a configuration is from controllers that a rebuild has replaced, or that wait for one."""
         known = self._routing
         if known is None:
             return False
@@ -301,7 +301,7 @@ class Router:
             self._take(other._routing)
 
     def owner(self, of: bytes | int) -> int:
-        """The group that probably serves a shard, or the shard of a key. 0 if nothing is known yet."""
+        """Return the group that probably serves a shard, or the shard of a key. 0 if nothing is known yet."""
         if self._routing is None:
             return 0
         shard = of if isinstance(of, int) else shard_of(of, len(self._routing.current.shards))
@@ -314,14 +314,16 @@ class Router:
         return 0 if self._routing is None else len(self._routing.current.shards)
 
     def known(self, of: bytes | int) -> tuple[int, GroupCaller | None]:
-        """A shard or the shard of a key, and the group to ask first, if that is known. For any thread."""
+        """Return the shard (`of`, or that of this key) and the group to ask first, if that is known.
+
+        Any thread may call it."""
         if self._routing is None:
             return 0, None
         shard = of if isinstance(of, int) else shard_of(of, len(self._routing.current.shards))
         return shard, self.group(shard, ahead=False)
 
     def why_unserved(self, shard: int) -> str:
-        """For people, if `group` finds none."""
+        """Explain, for a message, why `group` finds no group for this shard."""
         from shardkv.shell import command  # a call that succeeds need not load it
 
         if gid := self.owner(shard):
@@ -329,7 +331,7 @@ class Router:
         return f"{UNSERVED}: `shardkv status` says what comes next"
 
     def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:
-        """The group to ask for a shard. None if no group is known to serve it. Hints count only if `hinted`."""
+        """Return the group to ask for a shard. None if no group is known to serve it. Hints count only if `hinted`."""
         hint = self._hints.get(shard)
         if hint is not None and hinted and hint.gid and hint.addresses:
             return self._caller(hint.gid, hint.addresses)
@@ -347,7 +349,7 @@ class Router:
         return caller
 
     def moved(self, shard: int, hint: Hint) -> bool:
-        """A group replied that it does not serve the shard. True if the hint says who does."""
+        """Take the hint of a group that does not serve the shard. Return True if it gives a new group to ask."""
         known = self._hints.get(shard)
         if hint.gid and hint.addresses and (known is None or hint.num > known.num) and not self._is_outdated(hint):
             self._hints[shard] = hint
@@ -357,14 +359,18 @@ class Router:
         return False
 
     def leave_unlisted(self, group: GroupCaller) -> None:
-        """A peer has refused a shard. If it is listed no more, it may lead another group with the same number, and refuse for
-        ever. The next peer is drawn, because the first may be dead, and be followed by this one."""
+        """Turn away from a peer that has refused a shard, if the controllers list it no more.
+
+        It may lead another group with the same number, and refuse for ever. The next peer is drawn, because the first may be
+        dead, and be followed by this one."""
         listed = () if self._routing is None else self._routing.addresses.get(group.gid, ())
         if group.likely_leader not in listed and (others := [one for one in group.addresses if one in listed]):
             group.likely_leader = self.rng.choice(others)
 
     def served(self, shard: int, group: GroupCaller) -> None:
-        """A group has served the shard. If the running change gives it the shard, ask this group first from now on."""
+        """Record that a group has served the shard.
+
+        If the running change gives it the shard, ask this group first from now on."""
         routing = self._routing
         if routing is None or routing.next is None or shard in self._hints:
             return
@@ -372,13 +378,13 @@ class Router:
             self._hints[shard] = Hint(routing.next.num, group.gid, group.addresses)
 
     def forget(self, shard: int, served_by: int) -> None:
-        """A group has served the shard. Forget a hint that names another one."""
+        """Forget a hint that names another group than the one that has served the shard."""
         known = self._hints.get(shard)
         if known is not None and known.gid != served_by:
             del self._hints[shard]
 
     def peers(self) -> list[tuple[int, str]]:
-        """The group and the address of each peer that serves shards, as far as they are known."""
+        """List the group and the address of each peer that serves shards, as far as they are known."""
         groups = {} if self._routing is None else dict(self._routing.addresses)
         callers = self._groups.copy()  # `known` adds to them in other threads
         for gid, caller in callers.items():  # a caller is renewed only by a call, so the configuration may be newer
@@ -408,7 +414,7 @@ class SingleGroupRouter(Router):
 
 
 class GroupFinder:
-    """Takes one call from group to group until one serves the shard, or the shard of the key."""
+    """The search that takes one call from group to group until one serves the shard, or the shard of the key."""
 
     def __init__(self, router: Router, of: bytes | int) -> None:
         self.router = router
@@ -478,7 +484,9 @@ class GroupFinder:
             await self.refused(group, reply)
 
     async def silent(self, group: GroupCaller) -> None:
-        """A group did not reply. When all its peers were silent, the controllers are asked: the group may have left."""
+        """Pause after an attempt without a reply from a group.
+
+        When all its peers were silent, the controllers are asked: the group may have left."""
         self._failures += 1
         self._refusal = group.refusal()
         self._why = self._refusal or f"group {group.gid} is silent: {group.why}"
@@ -489,7 +497,7 @@ class GroupFinder:
             self._ask(check=bool(group.denied))  # otherwise the group may answer, whatever the controllers say
 
     async def refused(self, group: GroupCaller, reply: Reply) -> None:
-        """The group has replied that it does not serve the shard. Follow its hint, or let the controllers be asked."""
+        """Handle a WRONG_GROUP reply: follow its hint, or let the controllers be asked."""
         self._why = f"shard {self.shard} is moving"
         try:
             hint = hint_of(reply)
@@ -526,13 +534,13 @@ class GroupFinder:
         self.router.ask()
 
     def served(self, group: GroupCaller) -> None:
-        """The group has served the shard."""
+        """Tell the router that the group has served the shard."""
         if self._detour:
             self.router.forget(self.shard, group.gid)
         self.router.served(self.shard, group)
 
     def timeout(self, deadline_s: float | None, kind: type[KvError] = Unavailable) -> KvError:
-        """The error at the deadline."""
+        """Make the error at the deadline."""
         why = self.router.refusal() if self.shard < 0 else self._why or self._unserved
         if why and (self.shard < 0 or why == self._refusal):
             error = kind(f"refused for {deadline_s} s: {why}")

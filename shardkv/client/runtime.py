@@ -46,31 +46,33 @@ class InProcess(ABC):
 
 @dataclass(slots=True)
 class Runtime:
-    """The fields are plain values, so that a get or a put makes no extra call to find its way."""
+    """The ways in which a client's calls run.
+
+    The fields are plain values, so that a get or a put makes no extra call to find its way."""
 
     run: Runner = run_here
-    """Does work in the client's loop."""
+    """The way to do work in the client's loop."""
     now: Callable[[], float] = trio.current_time
     """The clock of that loop, for the caller."""
     first: FirstAttempts | None = None
-    """Makes the first attempt of a call where the caller is."""
+    """The way to make a first attempt in the caller."""
     look: Look | None = None
     """See `InProcess.look`."""
     before_look: Callable[[], Awaitable[None]] | None = None
-    """On Trio, each call lets other tasks run, and can be cancelled."""
+    """A checkpoint before `look`: on Trio, each call lets other tasks run, and can be cancelled."""
     direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
     """See `InProcess.write`."""
     order: WriteOrder | None = None
-    """Orders the writes that `direct` does not take."""
+    """The order of the writes that `direct` does not take."""
 
     @classmethod
     def with_driver(cls, client: Retrier, driver: Driver) -> Self:
-        """For tasks in the client's own loop, over real or simulated TCP."""
+        """Make the runtime for tasks in the client's own loop, over real or simulated TCP."""
         return cls(first=FirstAttempts(client, driver))
 
     @classmethod
     def on_trio(cls, client: Retrier, network: object) -> Self:
-        """For tasks in the client's own loop."""
+        """Make the runtime for tasks in the client's own loop."""
         if isinstance(network, InProcess):
             return cls(look=network.look, before_look=trio.lowlevel.checkpoint)
         assert isinstance(network, TcpRpcClient)
@@ -78,7 +80,7 @@ class Runtime:
 
     @classmethod
     def on_asyncio(cls, client: Retrier, background: Background, driver: Driver | None) -> Self:
-        """For asyncio tasks. An embedded store has no `driver`."""
+        """Make the runtime for asyncio tasks. An embedded store has no `driver`."""
         if isinstance(network := background.network, InProcess):
             return cls(background.awaited, now, look=network.look)
         assert driver is not None
@@ -86,7 +88,7 @@ class Runtime:
 
     @classmethod
     def in_threads(cls, client: Retrier, background: Background) -> Self:
-        """For callers that block their thread."""
+        """Make the runtime for callers that block their thread."""
         if not isinstance(network := background.network, InProcess):
             assert isinstance(network, SharedRpcClient)
             network.soon, network.now = background.soon, now
@@ -102,7 +104,7 @@ class Runtime:
         return cls(background.blocking, now, look=network.look, direct=direct, order=order)
 
     def in_loop(self) -> Runtime:
-        """The runtime for the client's own tasks, such as the renewal of a lock."""
+        """Return the runtime for the client's own tasks, such as the renewal of a lock."""
         return Runtime(now=self.now, look=self.look, before_look=self.before_look)
 
     def close(self) -> None:

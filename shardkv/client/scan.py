@@ -42,12 +42,12 @@ class PageReader(Protocol):
 
 
 def page_args(shard: int, start: bytes, stop: bytes | None, limit: int, in_flight: InFlightBytes) -> list[Any]:
-    """The arguments of a SCAN."""
+    """Return the arguments of a SCAN."""
     return [shard, start, stop, limit, in_flight.page.size_bytes]
 
 
 def page_in(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
-    """The reply to a SCAN, which took so long. Its size is an estimate for the next one."""
+    """Decode the reply to a SCAN that took `seconds`, and let `in_flight` estimate the next page from it."""
     page = read_result(reply, page_of)
     size = sum(map(len, map(_KEY, page.rows))) + sum(map(len, map(_VALUE, page.rows)))
     in_flight.learn_size(size)
@@ -111,9 +111,10 @@ def _end_of_step(held: dict[int, _Held]) -> bytes | None:
 
 
 def _wanted(held: dict[int, _Held], end: bytes | None, left: int | None) -> dict[int, bytes]:
-    """The pages to read when all rows before `end` are merged. If a shard needs one, those that soon will get theirs too.
-    So a peer makes one page while the client decodes another. A scan with a limit may never need them, and must not fail
-    for them."""
+    """Choose the pages to read when all rows before `end` are merged.
+
+    If a shard needs one, those that soon will get theirs too. So a peer makes one page while the client decodes another. A
+    scan with a limit may never need them, and must not fail for them."""
     needed = {shard: after for shard, (_, after, _) in held.items() if after is not None and after == end}
     if not needed or left is not None:
         return needed
@@ -143,8 +144,10 @@ class Scan:
         self._deadline = deadline_s
         self._rows: deque[Row] = deque()
         self._merges = {} if shard is None else {0: _Merge({shard: start}, limit)}
-        """The one with the highest number counts. The next is added in one step, so a caller that is paused or interrupted
-        holds no lock, and leaves nothing half changed."""
+        """The states of the scan, by step.
+
+        The one with the highest number counts. The next is added in one step, so a caller that is paused or interrupted holds
+        no lock, and leaves nothing half changed."""
 
     def __aiter__(self) -> Scan:
         return self

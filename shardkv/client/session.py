@@ -108,12 +108,16 @@ class ShardSession:
         return False
 
     def is_free(self, now: float) -> bool:
-        """Whether a write may `begin` without `enter`. It must then check itself that its number is within the window.
-        That must rarely fail: each number that is wasted takes the next one further from what the servers accept."""
+        """Return whether a write may `begin` without `enter`.
+
+        It must then check itself that its number is within the window. That must rarely fail: each number that is wasted
+        takes the next one further from what the servers accept."""
         return not self._entering and now < self.recent_until and self._has_room(self.open.copy().values())
 
     async def _ask_tick(self, finder: GroupFinder) -> None:
-        """All writes to the shard wait for this request, also those of a lock. So it is always urgent."""
+        """Ask for the shard's tick, unless it is recent.
+
+        All writes to the shard wait for this request, also those of a lock. So it is always urgent."""
         async with self._asking:
             if trio.current_time() >= self.recent_until:
                 reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
@@ -129,7 +133,7 @@ class ShardSession:
             (self._urgent or self._line).unpark()
 
     def begin(self, write: object) -> SessionHeader:
-        """The header of a new write."""
+        """Give a new write its number, and return its header."""
         self.open[write] = self.next_seq  # not above its number, so no other thread acknowledges that meanwhile
         seq = self.open[write] = next(self._numbers)
         if seq >= self.next_seq:
@@ -137,11 +141,11 @@ class ShardSession:
         return SessionHeader(self.client, seq, min(self.open.copy().values(), default=seq), self.as_of)
 
     def leave(self, write: object) -> None:
-        """The write will not be sent again. Unless it `may_stall`, `let_in` must follow. It may be called again."""
+        """Remove a write that will not be sent again. Unless it `may_stall`, `let_in` must follow. It may be called again."""
         self.open.pop(write, None)
 
     def renew(self, write: object) -> SessionHeader:
-        """A new header for a write that had no effect. It keeps its place."""
+        """Return a new header for a write that had no effect. It keeps its place."""
         renewed = self.begin(write)
         self.let_in()
         return renewed
@@ -181,7 +185,7 @@ class ClientSession:
         self._spare: ClientSession | None = None
 
     def of(self, shard: int) -> ShardSession:
-        """The session on `shard`. Any thread may ask."""
+        """Return the session on `shard`. Any thread may ask."""
         if self._process != os.getpid():
             self._begin(SystemRandom())
         session = self._shards.get(shard)
@@ -190,13 +194,14 @@ class ClientSession:
         return session
 
     def spare(self, shard: int) -> ShardSession:
-        """A second session on `shard`, for writes that cannot `enter` the first. Only the client's loop uses it."""
+        """Return a second session on `shard`, for writes that cannot `enter` the first. Only the client's loop uses it."""
         self._spare = self._spare or ClientSession(SystemRandom())
         return self._spare.of(shard)
 
     def kept_values(self) -> list[tuple[ShardSession, bytes]]:
-        """The sessions for which a shard still keeps a reply with a value, each with a key of that shard. Any thread may
-        ask."""
+        """List the sessions for which a shard still keeps a reply with a value, each with a key of that shard.
+
+        Any thread may ask."""
         sessions = [*self._shards.copy().values()] if self._process == os.getpid() else []
         kept = [(session, values[1]) for session in sessions if (values := session.values) is not None]
         return kept if self._spare is None else kept + self._spare.kept_values()
@@ -216,7 +221,7 @@ def check_steps(command: Transact) -> None:
 
 
 def encoded(command: KeyCommand) -> bytes:
-    """The command as it is sent. Raises `Refused` if it is too large for any server."""
+    """Encode a command. Raises `Refused` if it is too large for any server."""
     if isinstance(command, Transact):
         check_steps(command)
     data = encode_command(command)
@@ -226,8 +231,10 @@ def encoded(command: KeyCommand) -> bytes:
 
 
 def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
-    """The error that a reply stands for if it is not OK. `uncertain`: an earlier attempt without a session may have taken
-    effect. Then NO_KEY and VERSION do not prove that nothing was written. Raises `CodecError`."""
+    """Make the error that a reply stands for if it is not OK.
+
+    `uncertain`: an earlier attempt without a session may have taken effect. Then NO_KEY and VERSION do not prove that nothing
+    was written. Raises `CodecError`."""
     match reply.code:
         case Code.NO_KEY:
             return Maybe("an earlier attempt may have deleted the key") if uncertain else NoKey("no such key")
@@ -251,14 +258,14 @@ def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
 
 
 def result_of(reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = False) -> T:
-    """What `decode` makes of an OK reply. Raises `failure_of` any other reply, and `CodecError`."""
+    """Decode an OK reply. Raises `failure_of` any other reply, and `CodecError`."""
     if reply.code is Code.OK:
         return decode(reply)
     raise failure_of(reply, uncertain=uncertain)
 
 
 def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
-    """`result_of` a read. Raises only `KvError`."""
+    """Return the `result_of` a read. Raises only `KvError`."""
     try:
         return result_of(reply, decode)
     except CodecError as error:
@@ -266,7 +273,7 @@ def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
 
 
 def get_result(reply: Reply) -> Versioned | None:
-    """`read_result` of a GET; None if the key is missing."""
+    """Return the `read_result` of a GET; None if the key is missing."""
     return None if reply.code is Code.NO_KEY else read_result(reply, versioned_of)
 
 
@@ -281,9 +288,9 @@ class Write:
         self.header = NO_SESSION
         self.attempt_s = ATTEMPT_S
         self.may_stall = False
-        """It is with its caller, in a thread that may be paused or an event loop that may be blocked."""
+        """Whether it is with its caller, in a thread that may be paused or an event loop that may be blocked."""
         self.uncertain = False
-        """An attempt may have taken effect, or may still do so."""
+        """Whether an attempt may have taken effect, or may still do so."""
         self.repeatable = session is not None or (
             resend and not isinstance(command, Transact) and command.version is not None
         )
@@ -344,7 +351,7 @@ class Write:
             session.values = max(session.values or (0, b""), (self.header.seq, self.command.key))
 
     def finish(self, reply: Reply, decode: Callable[[Reply], T]) -> T:
-        """What `decode` makes of the reply, if that is OK. Raises only `KvError`."""
+        """Decode the final reply, or raise the `KvError` that it stands for. Raises nothing else."""
         if self.uncertain and reply.code in (Code.NO_SPACE, Code.REFUSED):
             raise Maybe(f"an earlier attempt may have taken effect; this one was refused: {reply.why}")
         try:
@@ -353,7 +360,7 @@ class Write:
             raise Maybe(f"the write was sent, but its group replied in another format: {error}") from error
 
     def end(self) -> None:
-        """No attempt follows."""
+        """Leave the session after the last attempt, and let waiting writes in."""
         if self.session is not None:
             self.session.leave(self)
             self.session.let_in()

@@ -34,7 +34,7 @@ def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
 
 
 def _finished(call: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never suspends, because its `Runtime.run` blocks the thread."""
+    """Return the result of a coroutine that never suspends, because its `Runtime.run` blocks the thread."""
     try:
         call.send(None)
     except StopIteration as end:
@@ -64,7 +64,7 @@ def _iterated(
 
 
 def _in_threads(make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> Present[Client]:
-    """A client for the threads of this process. Nothing is opened yet."""
+    """Create a client for the threads of this process. Nothing is opened yet."""
     network, client = make()
     background = Background(network, client._before_close)
     client._use(Runtime.in_threads(client, background))
@@ -168,7 +168,7 @@ class SyncClient:
         self._presence = Presence(partial(_in_threads, make))
 
     def opened(self) -> Client:
-        """The `Client` that does the work in this process. From now on, to drop this object does not close it."""
+        """Return the `Client` that does the work in this process. From now on, to drop this object does not close it."""
         self._presence.is_kept = True
         return self._presence.opened()
 

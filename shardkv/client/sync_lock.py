@@ -44,7 +44,7 @@ class _Exit:
 
 
 def _place(frame: FrameType | None) -> tuple[int, int]:
-    """A running function and its line. A reference to the frame would keep a dropped generator alive."""
+    """Identify a running function and its line. A reference to the frame would keep a dropped generator alive."""
     return id(frame), 0 if frame is None else frame.f_lineno
 
 

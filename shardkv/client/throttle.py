@@ -1,4 +1,4 @@
-"""Throttles a shard's move or a backup, so that the clients of a busy peer get half of its time.
+"""The throttle of a shard's move or a backup, so that the clients of a busy peer get half of its time.
 
 Such a transfer reads or writes a shard in pages. A peer says in its reply for a page whether it is busy with clients. If it
 is, the transfer pauses for as long as that page took. The pause holds for all pages of the transfer, also for those that
@@ -16,34 +16,26 @@ PAUSE_MAX_S = 2.0
 
 
 class Throttle:
-    """A throttle slows down one bulk transfer, such as a shard's move or a backup, so that a busy peer has time for its
-    clients. The transfer reads or writes its rows in pages, one request each.
-
-    Call `wait` before each page. Call `after` when a page is done and the peer's reply says that it is busy with clients.
-    """
+    """The pauses of one transfer. Call `wait` before each page, and `after` for each page whose peer was busy."""
 
     def __init__(self) -> None:
         self._until = float("-inf")
 
     def after(self, size_bytes: int, began: float) -> None:
-        """Make the transfer pause, because a busy peer has just sent or stored one page (a batch of rows) of `size_bytes`.
-        `began` is the Trio time at which the page was requested.
+        """Begin a pause after a busy peer has handled a page of `size_bytes`, which was requested at the Trio time `began`.
 
-        The pause is as long as the page took, but at most `PAUSE_MAX_S`; a page below `THROTTLED_BYTES` causes none. The
-        page's time on the network counts too, because the peer's clients share that link.
-        """
+        The pause is as long as the page took, but at most `PAUSE_MAX_S`; a page below `THROTTLED_BYTES` causes none. The time
+        on the network counts too, because the peer's clients share that link."""
         now = trio.current_time()
         if size_bytes >= THROTTLED_BYTES:
             self._until = max(self._until, now + min(now - began, PAUSE_MAX_S))
 
     def end(self) -> float:
-        """Return the Trio time at which the throttled transfer may go on after its current pause, or the present time if
-        there is no pause."""
+        """Return the Trio time at which the pause ends, or the present time if there is none."""
         return max(self._until, trio.current_time())
 
     async def wait(self) -> None:
-        """Wait until the throttled transfer's pause is over, so that it may request its next page (batch of rows). If there
-        is no pause, this returns without a Trio checkpoint."""
+        """Wait until the pause is over. Without a pause, there is no Trio checkpoint."""
         until = trio.current_time()
         while until < self._until:
             await trio.sleep_until(until := self._until)

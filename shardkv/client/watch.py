@@ -97,11 +97,11 @@ class _Shard:
     the version 0."""
     comparing: _Pages | None = None
     was_read: bool = False
-    """The keys were read after `position`, so the next answer may repeat what the caller has."""
+    """Whether the keys were read after `position`, so the next answer may repeat what the caller has."""
     is_found: bool = False
-    """The group that the router names has answered last time."""
+    """Whether the group that the router names has answered last time."""
     may_wait: bool = False
-    """The next request is a WATCH. Otherwise it is a CHANGES."""
+    """Whether the next request is a WATCH. Otherwise it is a CHANGES."""
     waiting: trio.CancelScope = field(default_factory=trio.CancelScope)
     running: set[Callable[..., Any]] = field(default_factory=set)
 
@@ -148,7 +148,7 @@ class Watch:
         self._filling = trio.Lock()
         self._is_closed = False
         self._scopes: set[trio.CancelScope] = set()
-        """Of all that runs for this watch in the client's loop."""
+        """The scopes of all that runs for this watch in the client's loop."""
 
     @property
     def position(self) -> str:
@@ -256,7 +256,7 @@ class Watch:
         self._ready.append(self._last)
 
     async def _present(self, number: int, deadline_s: float | None) -> int:
-        """The present position of a shard."""
+        """Ask for the present position of a shard."""
         args = [number, self._prefix, self._exact, None]
         reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LOOK_S)
         return read_result(reply, changes_of).position
@@ -366,7 +366,7 @@ class Watch:
         self._give(changes, {shard.number: position})
 
     async def _page(self, shard: _Shard, pages: _Pages) -> tuple[list[Row], bool]:
-        """The next rows of a walk, and whether they are the last."""
+        """Read the next rows of a walk. Return them, and whether they are the last."""
         rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, STEP_S)
         pages.start = after or pages.start
         return rows, after is None
@@ -400,7 +400,7 @@ class Watch:
 
 
 def _answer(reply: Reply) -> Changes | Reply:
-    """The changes, or the reply itself if it is not OK."""
+    """Decode the changes, or return the reply itself if it is not OK."""
     return changes_of(reply) if reply.code is Code.OK else reply
 
 
@@ -415,8 +415,10 @@ def _positions(after: str) -> dict[int, int]:
 
 
 class Lookouts:
-    """Ends the requests of a client that wait at a peer which does not lead. Nobody would answer them if its machine is
-    gone. One task for each group asks who leads, however many requests wait there."""
+    """The tasks that end the requests of a client that wait at a peer which does not lead.
+
+    Nobody would answer them if its machine is gone. One task for each group asks who leads, however many requests wait
+    there."""
 
     def __init__(self) -> None:
         self._waiting: dict[GroupCaller, dict[trio.CancelScope, tuple[str, float]]] = {}
@@ -424,8 +426,9 @@ class Lookouts:
 
     @contextmanager
     def waiting_at(self, group: GroupCaller, quiet_until: float = -inf) -> Iterator[trio.CancelScope]:
-        """For a block that makes one attempt. It is cancelled if another peer leads, or if the group is silent. Nobody
-        asks for its sake before `quiet_until`."""
+        """Guard a block that makes one attempt.
+
+        It is cancelled if another peer leads, or if the group is silent. Nobody asks for its sake before `quiet_until`."""
         if group not in self._waiting:
             self._waiting[group] = {}
             group.rpc.start_soon(partial(self._look, group))

@@ -24,16 +24,18 @@ from shardkv.errors import Unavailable
 T = TypeVar("T")
 
 BULK_WAIT = 0.5
-"""That part. The rest is for the write itself, which queues behind the rows that are under way."""
+"""The part of its deadline for which a write waits for a `put_many`.
+
+The rest is for the write itself, which queues behind the rows that are under way."""
 
 
 class WriteOrder:
-    """Runs the writes that do not commit in their caller's thread."""
+    """The runner of the writes that do not commit in their caller's thread."""
 
     def __init__(self, background: Background) -> None:
         self._background = background
         self.unfinished: dict[int, set[_Write]] = {}
-        """By thread. One that has any must not commit a write itself."""
+        """The writes in the loop, by thread. A thread that has any must not commit a write itself."""
 
     async def run(
         self, limit: float | None, keys: Collection[bytes], is_bulk: bool, work: Callable[[], Awaitable[T]], /
@@ -52,12 +54,12 @@ class WriteOrder:
 
 
 class _Write:
-    """Its caller makes it. The methods run in the loop."""
+    """One write in the loop. Its caller creates it, and its methods run in the loop."""
 
     def __init__(self, of_thread: set[_Write], keys: Collection[bytes], may_be_passed: bool) -> None:
         self.of_thread = of_thread
         self.may_be_passed = may_be_passed
-        """By a write of other keys."""
+        """Whether a write of other keys may overtake it."""
         self._keys = keys
         self._earlier = of_thread.copy()
         self._has_begun = False
@@ -88,7 +90,7 @@ class _Write:
         raise Unavailable("not sent, because the write that this thread has interrupted did not end in time")
 
     def end(self) -> None:
-        """What it has not handed to the folder by now, it never will."""
+        """End the write. What it has not handed to the store by now, it never will."""
         self._scope.cancel()
         self.of_thread.discard(self)
         self._ended.set()

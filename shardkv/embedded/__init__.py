@@ -1,11 +1,12 @@
 """The embedded store: `open` on Trio and asyncio, `open_sync` in scripts and threads.
 
-It has the calls of `connect` and `connect_sync`, and needs no port. It is a kvsrv that the client calls directly.
+It has the calls of `connect` and `connect_sync`, and needs no port. It is a *kvsrv*, a key/value server without Raft, that
+the client calls directly. A store is *exclusive* if one process has it, and *shared* if it was opened with `shared=True`.
 
-    connection            one for each client
-    server                one for each Trio loop that has clients
-    database              one for each process
-    folder                the files
+    connection            takes the place of the network; one for each client
+    server                answers requests; one for each Trio loop that has clients
+    database              the open files; one for each process
+    folder                checks, creates and opens a store's folder
     forks                 keeps `fork` apart from opening and closing
     kvsrv_direct          the kvsrv of a store that one process has
     kvsrv_shared          the same with `shared=True`

@@ -36,7 +36,9 @@ _NO_SPACE = error(Code.NO_SPACE)
 
 
 class _Closed(Refused, RuntimeError):
-    """For a get outside Trio. The manual says `RuntimeError`, but older programs may catch `Refused`."""
+    """The error of a closed client for a get outside Trio.
+
+    The manual says `RuntimeError`, but older programs may catch `Refused`."""
 
 
 class Connection(InProcess):
@@ -49,13 +51,13 @@ class Connection(InProcess):
         """The locks of its client."""
         self._folder, self._shared, self._deadline_s = folder, shared, deadline_s
         self._calls: set[Call] = set()
-        """Those without a reply."""
+        """The calls without a reply."""
         self._is_closed = False
         self._on_trio = trio.lowlevel.in_trio_run()
-        """Whether the callers are."""
+        """Whether the callers run on Trio."""
 
     async def __aenter__(self) -> Self:
-        """Raises `Refused` or `Unavailable`."""
+        """Join the store's server, and wait until it is open. Raises `Refused` or `Unavailable`."""
         self._process = os.getpid()
         real = Path(os.path.realpath(self._folder))
         # A client that was dropped or cancelled may still have the store in the other mode. One that is being closed
@@ -76,7 +78,7 @@ class Connection(InProcess):
         return self
 
     async def _lose_locks(self) -> None:
-        """New files know nothing of them, so another client may take them at once."""
+        """End the client's locks when the store's files are gone. In new files, another client may take them at once."""
         await self._server.gone.wait()
         for hold in self.holds:
             if hold.token:
@@ -86,7 +88,7 @@ class Connection(InProcess):
         return isinstance(other, Connection) and other._shared != self._shared
 
     def _is_unwanted(self) -> bool:
-        """Whether its client is being closed."""
+        """Return whether its client is being closed."""
         return loop.is_here() and (loop.started().is_ending or any(one.network is self for one in closing().copy()))
 
     async def _wait_until_open(self, server: FolderServer) -> None:
@@ -128,8 +130,10 @@ class Connection(InProcess):
         timeout_s: float = DEFAULT_CALL_TIMEOUT_S,
         keep: bool = False,
     ) -> Any:
-        """The reply's body. Requests are never lost here, so this waits until there is a reply, whatever `timeout_s`
-        says. Raises `Maybe` or `Refused` if there will be none."""
+        """Make a request, and return the reply's body.
+
+        Requests are never lost here, so this waits until there is a reply, whatever `timeout_s` says. Raises `Maybe` or
+        `Refused` if there will be none."""
         await trio.lowlevel.checkpoint_if_cancelled()  # its caller may have made the next write already
         self._check()
         self.requests_sent += 1
@@ -215,7 +219,7 @@ class Connection(InProcess):
         raise kind(f"no answer in {deadline_s} s: {why}")
 
     def _outcome_of(self, handoff: Handoff, deadline: float) -> list[Any] | Exception | None:
-        """None at the deadline, or when the client or its server has ended."""
+        """Wait for a handoff's outcome. Return None at the deadline, or when the client or its server has ended."""
         while True:
             try:
                 return handoff.outcome.get(timeout=max(0, min(deadline - time.monotonic(), ASK_S)))

@@ -34,7 +34,7 @@ def _wall_ms() -> int:
 class _Registry:
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        """Guards the other fields and `Database.users`. Nobody waits for a disk while holding it."""
+        """The guard of the other fields and `Database.users`. Nobody waits for a disk while holding it."""
         self.databases: list[Database] = []
         self.opening: WeakValueDictionary[_Identity | None, threading.Lock] = WeakValueDictionary()
         """The openers of one store take turns."""
@@ -44,7 +44,7 @@ _registry = ProcessLocal(_Registry)
 
 
 class Database:
-    """Get it with `acquire`, and give it back with `release`."""
+    """An open database and the number of its users. Get it with `acquire`, and give it back with `release`."""
 
     def __init__(self, folder: Path, common: Common) -> None:
         self.folder = folder
@@ -56,8 +56,9 @@ class Database:
         self._closing = threading.Lock()
 
     def is_gone(self, only_data: bool = False) -> bool:
-        """Whether its directory or one of its files was deleted, moved or replaced. The open files still work, but nobody
-        else sees them. `only_data` is cheaper, and enough to lose no write."""
+        """Return whether its directory or one of its files was deleted, moved or replaced.
+
+        The open files still work, but nobody else sees them. `only_data` is cheaper, and enough to lose no write."""
         if not only_data:
             return are_gone(self._places, self.identities)
         try:
@@ -68,7 +69,8 @@ class Database:
             return isinstance(error, FileNotFoundError | NotADirectoryError)
 
     def _data_is_gone(self) -> bool:
-        """It looks at the file only if the directory has changed: on new kernels, a `stat` makes the next write dearer."""
+        """Check the data file, but only if the directory has changed: on new kernels, a `stat` makes the next write
+        dearer."""
         directory = os.stat(self._places[0])  # noqa: PTH116
         seen = directory.st_dev, directory.st_ino, directory.st_ctime_ns
         if seen != self._seen:
@@ -79,11 +81,11 @@ class Database:
         return False
 
     def is_usable(self) -> bool:
-        """False after a failed commit, and if it `is_gone`."""
+        """Return False after a failed commit, and if the database `is_gone`."""
         return not self.common.engine._over and not self.is_gone()
 
     def release(self) -> None:
-        """The last user closes it."""
+        """Give the database back. The last user closes it."""
         with _registry().lock:
             self.users -= 1
             is_last = not self.users
@@ -102,8 +104,10 @@ class Database:
 
 
 def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]) -> Database:
-    """The database of a store, which is created or opened if necessary. `now` becomes the monotonic clock of an exclusive
-    one. `keep_waiting` is asked while somebody else delays this. Raises `Refused` or `Unavailable`."""
+    """Return the database of a store, which is created or opened if necessary.
+
+    `now` becomes the monotonic clock of an exclusive one. `keep_waiting` is asked while somebody else delays this. Raises
+    `Refused` or `Unavailable`."""
     with as_client_errors(), ExitStack() as turn:
         with no_fork():
             create_if_missing(folder)
@@ -141,7 +145,7 @@ def _open_present_files(
 
 
 def _use(database: Database, shared: bool) -> bool:
-    """False if its last user has just left."""
+    """Add a user, or return False if the last one has just left. Raises `Unavailable` if it is open in the other mode."""
     with _registry().lock:
         if not database.users:
             return False

@@ -27,7 +27,7 @@ LEVEL = 2
 
 
 def is_store(folder: Path) -> bool:
-    """Whether the folder looks like one that `open` has made."""
+    """Return whether the folder looks like one that `open` has made."""
     return (folder / STATE).is_dir() and not (folder / "log").exists()
 
 
@@ -76,7 +76,7 @@ def open_folder(folder: Path) -> LmdbEngine:
 
 
 def create_if_missing(folder: Path) -> None:
-    """Raises `Refused`, `StoreError` or `OSError`."""
+    """Create the store's database unless it exists. Raises `Refused`, `StoreError` or `OSError`."""
     check_place(folder)
     state = folder / STATE
     try:

@@ -1,4 +1,4 @@
-"""Keeps `fork` apart from the opening and closing of a database.
+"""A guard that keeps `fork` apart from the opening and closing of a database.
 
 A forked process knows what to do with an open database. Of a half-open one it would keep file locks, which shut out other
 processes, and an LMDB environment, which keeps it from opening the store itself.
@@ -27,7 +27,7 @@ _forking = ProcessLocal(set[int])
 
 @contextmanager
 def no_fork() -> Iterator[None]:
-    """Other threads wait for the end of this block before they fork. Do not nest it."""
+    """Make other threads wait for the end of this block before they fork. Do not nest it."""
     thread = get_ident()
     _busy().add(thread)
     try:

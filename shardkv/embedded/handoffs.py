@@ -28,7 +28,7 @@ class Handoff:
         self._claims = iter((True,))
 
     def claim(self) -> bool:
-        """True only once: for the writer that applies the write, or for the caller that withdraws it."""
+        """Return True only once: for the writer that applies the write, or for the caller that withdraws it."""
         return next(self._claims, False)
 
 
@@ -36,11 +36,11 @@ class HandoffWriter(EmbeddedWriter):
     """A writer that also takes handoffs. Those that wait together share a commit."""
 
     commit_handoffs: Callable[[list[Handoff]], None]
-    """Runs on the writer's thread, and must not raise. Set it before the first handoff."""
+    """The function that commits them. It runs on the writer's thread, and must not raise. Set it before the first handoff."""
 
     @property
     def inbox(self) -> SimpleQueue[_Job | Handoff | None]:
-        """Any thread may put a handoff here."""
+        """The writer's queue. Any thread may put a handoff here."""
         return cast("SimpleQueue[_Job | Handoff | None]", self._jobs)
 
     def _next(self) -> _Job | None:

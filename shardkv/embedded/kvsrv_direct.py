@@ -50,14 +50,16 @@ class EmbeddedWriter(ThreadWriter):
     """A writer whose engine other threads write, too."""
 
     def _do(self, job: _Job) -> Any:
-        """None if the job has found no space. It does not wait: that would keep the write lock, and no log binds it."""
+        """Run a job, or return None if it finds no space. To wait would keep the write lock, and no log binds the job."""
         try:
             return super()._do(job)
         except _NoSpace:
             return None
 
     def _report(self) -> None:
-        """Another thread may have fenced the engine. That error would end the event loop, which is not this store's own."""
+        """Report finished jobs, and pass a `StoreError` to `on_fatal`.
+
+        Another thread may have fenced the engine. That error would end the event loop, which is not this store's own."""
         try:
             super()._report()
         except StoreError as failure:
@@ -87,7 +89,7 @@ class Common:
         """While the file is shorter, a small commit fits into the reserve."""
 
     def lacks(self, txn: WriteTxn, grows: bool) -> int:
-        """How many bytes of the disk must be freed before this may commit. The first call allocates the reserve."""
+        """Return how many bytes of the disk must be freed before `txn` may commit. The first call allocates the reserve."""
         reserve = self._reserve = self._reserve or Reserve(self.engine, RESERVE_BYTES, may_be_small=True)
         lacks_bytes = reserve.lacks(txn)
         self.safe_bytes = reserve._allocated - RESERVE_BYTES * 7 // 8
@@ -130,7 +132,7 @@ class DirectKvServer(KvServer):
         self._recent = common.recent[0]
         self._scope = self._recent.scope
         self.watchers: Watchers | None = None
-        """Those of the server. They hear of the commits of other threads."""
+        """The watchers of the server. They hear of the commits of other threads."""
         machine._debt.has_backlog = self._is_due()
         common.servers.add(self)
         self.refresh()  # another server may have committed since the alarm was read
@@ -139,7 +141,7 @@ class DirectKvServer(KvServer):
         return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
 
     def _store_time(self, slack: Slack) -> None:
-        """An idle store makes no commit for that, unless the wall clock was set."""
+        """Store the clock's time if that is due. An idle store makes no commit for that, unless the wall clock was set."""
         if self._alarm is not None and (stored := self._to_store(ALONE if slack is ALONE_IF_AWAITED else slack)):
             lacks = self._common.lacks
             self.writer.submit(
@@ -168,18 +170,19 @@ class DirectKvServer(KvServer):
             self._next()
 
     async def drain(self) -> None:
-        """After `close`: wait for the commit in progress, and for that of the EXPIREs which follows it."""
+        """Wait, after `close`, for the commit in progress and for that of the EXPIREs which follows it."""
         await self.writer.drain()
         if self._committing:
             await self.writer.drain()
 
     def close_writer(self) -> None:
-        """At last, on any thread. It waits for a commit."""
+        """End the writer thread after its present commit. Call it last, on any thread."""
         self._thread_writer.close()
 
     def look(self, key: bytes) -> Versioned | Literal[False] | None:
-        """The last committed value of a key, None if it is missing. False if the caller must send a request, for example
-        because the key has to expire first."""
+        """Read the last committed value of a key, None if it is missing.
+
+        False if the caller must send a request, for example because the key has to expire first."""
         try:
             payload = self._engine.get(versioned.ROWS, self._scope + key)
             if payload is None:
@@ -243,7 +246,7 @@ class DirectKvServer(KvServer):
         return reasons.in_words(reply)
 
     def _takes(self, command: Transact) -> bool:
-        """Whether a request with this transaction would be applied."""
+        """Return whether a request with this transaction would be applied."""
         try:
             data = encode_command(command)
             return (
@@ -293,7 +296,7 @@ class DirectKvServer(KvServer):
         return self.machine.record(txn, 0).changes
 
     def refresh(self) -> None:
-        """Another server has committed. Wake the requests that wait for its changes, and learn when its keys expire."""
+        """Catch up with another server's commit: wake the requests that wait for it, and learn when its keys expire."""
         self._is_told = False
         self._alarm_is_stale = self._committing  # that commit will set the alarm, perhaps from an older state
         try:

@@ -55,7 +55,7 @@ _SLOT_BYTES = 2 + OVERHEAD_BYTES + MAX_KEY_BYTES
 
 
 def boot_s() -> float:
-    """A monotonic clock that counts suspends, and is the same in all processes."""
+    """Read a monotonic clock that counts suspends, and is the same in all processes."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -83,14 +83,14 @@ class SharedClock(GroupClock):
         raise StoreError(f"{self._engine.path} has an unreadable owner.lock: close the store in all processes first")
 
     def followed_ms(self) -> int:
-        """The present time. Any thread may ask. Raises `StoreError`."""
+        """Return the present time. Any thread may ask. Raises `StoreError`."""
         self._known = self._published()
         return super().followed_ms()
 
     time_ms = followed_ms
 
     def advance(self) -> int:
-        """The time of a commit. The caller holds the write lock."""
+        """Advance and publish the clock, and return the time of a commit. The caller holds the write lock."""
         self._own._known = self._published()
         time_ms = self._own.time_ms()
         return time_ms if self._publish() else self.followed_ms()
@@ -109,7 +109,7 @@ class SharedCommon(Common):
         self._catching_up = threading.Lock()
 
     def publish(self, after: int) -> None:
-        """Before a commit: put its changes, those after number `after`, into the ring."""
+        """Put the changes after number `after` into the ring. Call it before their commit."""
         recent = self.recent[0]
         # A process that joins later asks for no earlier change.
         if recent.last == after or not self.engine.has_company():
@@ -137,7 +137,7 @@ class SharedCommon(Common):
                 self.recent[0] = recent
 
     def _read_ring(self, first: int, last: int) -> list[tuple[int, bytes]]:
-        """These changes, without the oldest ones if their slots were overwritten."""
+        """Read these changes, without the oldest ones if their slots were overwritten."""
         start, count = first % RECENT_KEYS, last - first + 1
         data = self.engine.read_scratch(_RING + start * _SLOT_BYTES, count * _SLOT_BYTES)
         if start + count > RECENT_KEYS:
@@ -152,7 +152,9 @@ class SharedCommon(Common):
 
 
 class SharedKvServer(DirectKvServer):
-    """All its writes go through the writer thread, so a caller never waits for the write lock itself."""
+    """The server of a shared store.
+
+    All its writes go through the writer thread, so a caller never waits for the write lock itself."""
 
     _common: SharedCommon
     _thread_writer: HandoffWriter
@@ -161,19 +163,20 @@ class SharedKvServer(DirectKvServer):
     def __init__(self, *args: Any) -> None:
         """See `DirectKvServer`."""
         self._was_read = trio.Event()
-        """A request reads before it begins to wait."""
+        """The event that ends an idle poll. A request reads before it begins to wait."""
         self._has_left = self._has_written = self._is_cleaning = False
         self._unwatched: tuple[frozenset[Watch], int, int, int] = frozenset(), 0, 0, 0
-        """These watches need no expiry up to the first time in this commit, and up to the second time in any later one."""
+        """The last check that found no watched expiry: its watches, its commit, the time up to which that holds in this
+        commit, and the time up to which it holds in any later one."""
         super().__init__(*args)
         self._needs_cleanup = self._is_due()
         self._thread_writer.commit_handoffs = self._commit_handoffs
 
     def write(self, command: KeyCommand) -> None:
-        """The caller must use `hand_off`, or send a request."""
+        """Decline: the caller must use `hand_off`, or send a request."""
 
     def hand_off(self, handoff: Handoff) -> bool:
-        """On any thread: queue a write. False if the caller must send a request, as after `DirectKvServer.write`."""
+        """Queue a write, from any thread. False if the caller must send a request, as after `DirectKvServer.write`."""
         command = handoff.command
         if type(command) is Transact and (self.machine._debt.has_backlog or not self._takes(command)):
             return False
@@ -205,7 +208,9 @@ class SharedKvServer(DirectKvServer):
             self.submit(plain(_EXPIRE), done)
 
     def _is_expiry_watched(self) -> bool:
-        """Whether a watch or a lock waits for a key whose time has come. Other keys may stay long: each is read once."""
+        """Return whether a watch or a lock waits for a key whose time has come.
+
+        Other keys may stay long: each is read once."""
         if not (self.watchers and (watches := frozenset(self.watchers.waiting))):
             return False
         keys = {watch.prefix for watch in watches if watch.exact}
@@ -343,6 +348,8 @@ class SharedKvServer(DirectKvServer):
                 await self.writer.drain()
 
     def close_writer(self) -> None:
-        """Its thread may be waiting for the write lock. The engine's `close` waits for a commit that has begun."""
+        """End the writer without waiting, because its thread may be waiting for the write lock.
+
+        The engine's `close` waits for a commit that has begun."""
         self._has_left = True
         self._thread_writer.close(0)

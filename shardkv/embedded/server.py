@@ -47,10 +47,12 @@ _servers: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.low
 
 
 class _Machine(KvMachine):
-    """Tells a reader about a damaged record. In a server, the process would end."""
+    """A machine that tells a reader about a damaged record. In a server, the process would end."""
 
     clean_up: Callable[[], None] | None = None
-    """A watch that has resumed asks for CHANGES until no expired row is left. A shared store may have no writer."""
+    """The function that removes expired rows.
+
+    A watch that has resumed asks for CHANGES until no expired row is left. A shared store may have no writer."""
 
     def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
         """See `VersionedMachine.read`."""
@@ -81,7 +83,7 @@ class Call:
         """See `Request.rest`. There are no limits here."""
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """There is always room for the reply."""
+        """Decline: there is always room for the reply."""
         return False
 
     def reply(self, body: Any) -> None:
@@ -91,7 +93,7 @@ class Call:
 
 
 def blocked_text(folder: Path) -> str:
-    """What to tell somebody who has waited long for the write lock."""
+    """Name the holder of the write lock, in a message for somebody who has waited long."""
     return f"{folder} is locked by {lock_holder(folder / STATE)}, which may be stopped: resume or kill that process"
 
 
@@ -104,7 +106,9 @@ async def _off_the_programs_loop(close: Callable[[], None]) -> None:
 
 
 class FolderServer:
-    """Get it with `join`, and give it back with `leave`. It can be used once it is `opened` without a `failure`."""
+    """The server of one store in one loop.
+
+    Get it with `join`, and give it back with `leave`. It can be used once it is `opened` without a `failure`."""
 
     store: DirectKvServer
     handler: GroupServer
@@ -116,9 +120,9 @@ class FolderServer:
         """Set when it has ended because its files were deleted or replaced."""
         self.failure: Exception | None = None
         self.is_blocked = False
-        """The opening has had to wait for somebody else."""
+        """Whether the opening has had to wait for somebody else."""
         self.calls: set[Call] = set()
-        """Those without a reply."""
+        """The calls without a reply."""
         self.over = ""
         """Why there are no more replies."""
         self._warn_at = time.monotonic() + WARN_S
@@ -132,7 +136,7 @@ class FolderServer:
 
     @classmethod
     def join(cls, folder: Path, shared: bool) -> FolderServer:
-        """The server of this loop for a real path. It is started if there is none."""
+        """Return the server of this loop for a real path. It is started if there is none."""
         _servers.set(servers := _servers.get({}))
         server = servers.get((folder, shared))
         if server is None or not server._takes_clients():
@@ -147,7 +151,7 @@ class FolderServer:
         return self._database is None or self._database.is_usable()
 
     async def leave(self) -> None:
-        """The last client waits until the server has ended, even if it is cancelled."""
+        """Give the server back. The last client waits until the server has ended, even if it is cancelled."""
         self._clients -= 1
         if not self._clients:
             self._unused.set()
@@ -217,7 +221,7 @@ class FolderServer:
         await _off_the_programs_loop(close)
 
     async def _run(self, database: Database) -> None:
-        """What a kvsrv does beside its requests."""
+        """Do the server's background work: serve watches, expire keys, and check the folder and the disk."""
 
         def short(text: str) -> None:
             self.store.no_space, self.store.shortage = bool(text), text or self.store.shortage

@@ -32,7 +32,7 @@ def _ticket(key: bytes, arrived_s: float) -> int:
 
 
 class SharedLockQueues(LockQueues):
-    """See `LockQueues` for the other arguments."""
+    """Lock queues with tickets. See `LockQueues` for the other arguments."""
 
     def __init__(self, engine: MultiProcessEngine, *args: Any) -> None:
         super().__init__(*args)
@@ -62,7 +62,7 @@ class SharedLockQueues(LockQueues):
         return super()._offer(queue, now)
 
     def _show(self, key: bytes, first: _Waiter | None) -> None:
-        """A ticket has the time at which its waiter became the first."""
+        """Update the ticket of a key's queue. A ticket has the time at which its waiter became the first."""
         if key in self._tickets and self._tickets[key][0] is not first:
             self._set(fcntl.F_UNLCK, self._tickets.pop(key)[1])
         if key not in self._tickets and first is not None:

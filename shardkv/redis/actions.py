@@ -38,7 +38,7 @@ NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 
 
 def error_of(error: KvError) -> RedisError:
-    """The reply for an error of our client."""
+    """Make the reply for an error of our client."""
     match error:
         case Maybe():
             return RedisError(f"MAYBE the write may have taken effect, or may still do so: {error}")
@@ -67,7 +67,7 @@ class Entry(NamedTuple):
     role: Role
 
     def check(self, name: bytes, words: Sequence[bytes]) -> None:
-        """Raises `RedisError` if the number of arguments is wrong."""
+        """Raise `RedisError` if the number of arguments is wrong."""
         if not self.least <= len(words) <= self.most:
             raise wrong_number(name)
 
@@ -102,8 +102,10 @@ class Queued(NamedTuple):
 
 
 def loudly(reply: Any) -> Any:
-    """The reply of a `loud` action. After an ordinary error django-redis reads, adds and writes, and so loses counts. To
-    redis-py, LOADING is a failed connection, and django-redis passes that on."""
+    """Make the reply of a `loud` action.
+
+    After an ordinary error django-redis reads, adds and writes, and so loses counts. To redis-py, LOADING is a failed
+    connection, and django-redis passes that on."""
     if isinstance(reply, RedisError) and str(reply).startswith(("MAYBE", "CLUSTERDOWN", "TRYAGAIN")):
         return RedisError(f"LOADING {reply}")
     return reply
@@ -113,14 +115,14 @@ def loudly(reply: Any) -> Any:
 
 
 def integer(text: bytes) -> int:
-    """An argument that is a number of 64 bits. Raises `RedisError`."""
+    """Parse an argument that is a number of 64 bits. Raises `RedisError`."""
     if re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", text) and -(1 << 63) <= (number := int(text)) < 1 << 63:
         return number
     raise RedisError(NOT_AN_INTEGER)
 
 
 def wrong_number(name: bytes) -> RedisError:
-    """The reply to a command with too many or too few arguments."""
+    """Make the reply to a command with too many or too few arguments."""
     return RedisError(f"ERR wrong number of arguments for '{name.decode('latin-1').lower()}' command")
 
 
@@ -131,12 +133,12 @@ WORD_BYTES = 128
 
 
 def size_of(words: Sequence[bytes]) -> int:
-    """About how much memory some words take, in bytes."""
+    """Estimate how much memory some words take, in bytes."""
     return sum(map(len, words)) + WORD_BYTES * len(words)
 
 
 def joined(steps: Sequence[Step]) -> Put | Transact:
-    """One command for some steps."""
+    """Join some steps into one command."""
     if len(steps) == 1:
         step = steps[0]
         if isinstance(step, Transact):
@@ -147,13 +149,13 @@ def joined(steps: Sequence[Step]) -> Put | Transact:
 
 
 def split(steps: Sequence[Step], result: int | TxnOutcome) -> Results:
-    """The results of some steps, from that of their `joined` command."""
+    """Split the result of a `joined` command into those of its steps."""
     if isinstance(result, int) or (len(steps) == 1 and isinstance(steps[0], Transact)):
         return [result]
     return result.results
 
 
 def answers(actions: Sequence[Action], results: Results) -> list[Any]:
-    """The replies, from the results of all steps in order."""
+    """Make the actions' replies from the results of all steps in order."""
     left = iter(results)
     return [action.answer([next(left) for _ in action.steps]) for action in actions]

@@ -54,7 +54,7 @@ class _Search:
         self._pattern_bytes = len(pattern)
 
     async def page(self, client: Client, shard: int, start: bytes, limit: int) -> tuple[list[bytes], int, bytes | None]:
-        """Those among the next rows of a shard, how many rows that were, and where the next page begins."""
+        """Search the next rows of a shard. Return the matching keys, the number of rows, and where the next page begins."""
         if len(self._prefix) > MAX_KEY_BYTES:
             return [], 0, None
         rows, after = await client._page(shard, max(start, self._prefix), prefix_stop(self._prefix), limit)
@@ -64,7 +64,7 @@ class _Search:
 
 
 async def _count(client: Client, shard: int, prefix: bytes) -> Counter[int]:
-    """How many of a shard's keys with this prefix each database has."""
+    """Count a shard's keys with this prefix, by database."""
     counts = Counter[int]()
     start: bytes | None = prefix
     while start is not None:
@@ -112,7 +112,7 @@ class KeyCalls:
         }
 
     async def keys(self, client: Client, pattern: bytes, *, database: int = 0) -> list[bytes]:
-        """KEYS: all keys that match, in order."""
+        """Do KEYS: return all keys that match, in order."""
         search = _Search(pattern, database)
         found: list[bytes] = []
         size = 0
@@ -127,7 +127,7 @@ class KeyCalls:
         return sorted(found)
 
     async def scan(self, client: Client, cursor: bytes, *options: bytes, database: int = 0) -> list[Any]:
-        """SCAN: where to continue, and some keys."""
+        """Do SCAN: return where to continue, and some keys."""
         if not re.fullmatch(rb"(?:[-+]?[0-9]{1,20})?", cursor):
             raise RedisError("ERR invalid cursor")
         number = int(cursor or b"0")
@@ -161,7 +161,7 @@ class KeyCalls:
         return shard, start
 
     def _cursor(self, shard: int, start: bytes, before: int) -> int:
-        """A new number for a place. Each SCAN has its own numbers, so it cannot make another one's invalid."""
+        """Draw a new cursor for a place. Each SCAN has its own numbers, so it cannot make another one's invalid."""
         number = self._random.getrandbits(CURSOR_BITS) | 1
         self._cursors[number] = shard, start, before
         if len(self._cursors) > CURSORS:
@@ -169,7 +169,7 @@ class KeyCalls:
         return number
 
     async def dbsize(self, client: Client, *, database: int = 0) -> int:
-        """DBSIZE: the number of keys. While shards move, it may leave some out."""
+        """Do DBSIZE: return the number of keys. While shards move, it may leave some out."""
         shards, router = range(await client._shards()), client._router
         if not all(map(router.owner, shards)):
             with trio.move_on_after(REFRESH_S):
@@ -186,7 +186,7 @@ class KeyCalls:
         return counts[database] if database else max(sum(keys.values()) - (counts.total() - counts[0]), 0)
 
     async def flush(self, client: Client, *how: bytes, database: int | None = 0) -> str:
-        """FLUSHDB: delete the keys that exist now. Without a database, FLUSHALL."""
+        """Do FLUSHDB: delete the keys that exist now. Without a database, FLUSHALL."""
         if [*map(bytes.upper, how)] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise RedisError(SYNTAX)
         try:
@@ -213,7 +213,7 @@ class KeyCalls:
                         raise error
 
     async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
-        """The script that adds to the time of a lock, if it is still the caller's and has one."""
+        """Do the script that adds to the time of a lock, if it is still the caller's and has one."""
         row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
         if row is None or row.value != token or row.ttl_ms is None:
             return 0

@@ -60,8 +60,9 @@ class _Clock(NamedTuple):
 
 
 def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: LEVEL) -> dict[bytes, Entry]:
-    """The commands that become an `Action`. `wall_ms` is the time of day: some say when a key expires, not how soon.
-    `level` is that of this peer's group."""
+    """Return the commands that become an `Action`.
+
+    `wall_ms` is the time of day: some say when a key expires, not how soon. `level` is that of this peer's group."""
     read, write = Role.READ, Role.WRITE
     clock = _Clock(wall_ms, level)
     return {
@@ -114,7 +115,7 @@ def _pairs(name: bytes, words: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
 
 
 def _value(found: Results) -> bytes | None:
-    """The value that the first step has read."""
+    """Return the value that the first step has read."""
     row = as_read(found[0])
     return None if row is None else row.value
 
@@ -124,7 +125,7 @@ def _first(found: Results) -> int:
 
 
 def held(found: Results) -> int:
-    """Whether the checks of the first step held, as a number."""
+    """Return whether the checks of the first step held, as a number."""
     return int(as_outcome(found[0]).held)
 
 
@@ -186,7 +187,9 @@ def _left(key: bytes, shown: Callable[[int], int]) -> Action:
 
 
 def _expiry(clock: _Clock, key: bytes, shown: Callable[[int], int]) -> Action:
-    """The time of day at which a key expires. The group's time is exact, but counts only if it agrees with our clock."""
+    """Make the action that tells the time of day at which a key expires.
+
+    The group's time is exact, but counts only if it agrees with our clock."""
 
     def answer(found: Results) -> int:
         row = as_read(found[0])
@@ -210,7 +213,7 @@ class _Condition(NamedTuple):
     holds: bool = True
 
     def then(self, step: Step) -> Transact:
-        """The step under this condition."""
+        """Put the step under this condition."""
         return Transact((self.check,), (step,)) if self.holds else Transact((self.check,), (), (step,))
 
 
@@ -232,7 +235,9 @@ _EXPIRE_OPTIONS = {b"NX": IF_LASTING, b"XX": IF_EXPIRING, b"GT": IF_LATER, b"LT"
 
 
 def _options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[str, tuple[bytes, bytes]]:
-    """The option of each kind that is given, and its argument. It may be repeated, but excludes the others of its kind."""
+    """Return the option of each kind that is given, and its argument.
+
+    It may be repeated, but excludes the others of its kind."""
     given: dict[str, tuple[bytes, bytes]] = {}
     words = iter(options)
     for word in map(bytes.upper, words):
@@ -244,7 +249,9 @@ def _options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[str, tup
 
 
 def _time(clock: _Clock, name: str, unit: bytes, text: bytes, least_ms: int = 1) -> tuple[int, int | None]:
-    """The ms until a key expires; 0 if that time has come. And the time of day, if one is named and groups take it."""
+    """Parse an expiry.
+
+    Return the ms until then (0 if it has come), and its time of day if one is named and groups take it."""
     ms = integer(text) * (1000 if unit[:2] == b"EX" else 1)
     is_time_of_day = unit[2:] == b"AT"
     ttl_ms = ms - clock.wall_ms() if is_time_of_day else ms
@@ -284,7 +291,7 @@ def _set(clock: _Clock, name: str, key: bytes, value: bytes, *options: bytes) ->
 
 
 def set_if_equal(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
-    """SET with IFEQ, and perhaps with EX or PX. Those need no clock."""
+    """Make the action of SET with IFEQ, and perhaps with EX or PX. Those need no clock."""
     return _set(_Clock(int, int), "set", key, value, b"IFEQ", old, *ttl)
 
 
@@ -349,6 +356,6 @@ def _expire(clock: _Clock, name: str, unit: bytes, key: bytes, text: bytes, *opt
 
 
 def _persist(key: bytes) -> Action:
-    """The reply is whether the key was to expire."""
+    """Make the action of PERSIST, which replies whether the key was to expire."""
     steps = (GetStep(key), ExpireStep(key, None))
     return Action(steps, lambda found: int((row := as_read(found[0])) is not None and row.ttl_ms is not None))

@@ -33,15 +33,16 @@ STRANGER_COMMANDS = 16
 
 
 class Kept:
-    """Limits the bytes that all connections keep together. Above the limit, the token that keeps most loses the
-    connection that has kept some for longest."""
+    """A limit on the bytes that all connections keep together.
+
+    Above the limit, the token that keeps most loses the connection that has kept some for longest."""
 
     def __init__(self, most: int) -> None:
         self._most = most
         self._sizes: dict[Connection, int] = {}
 
     def note(self, connection: Connection, size: int) -> None:
-        """A connection keeps this many bytes now. Few do not count."""
+        """Record how many bytes a connection keeps now, and enforce the limit. Up to `RECEIVE_BYTES` do not count."""
         if size <= RECEIVE_BYTES:
             self._sizes.pop(connection, None)
             return
@@ -76,20 +77,21 @@ class Unread(Kept):
         super().note(connection, size)
 
     def too_many(self) -> list[Connection]:
-        """The connections with unread replies, if those are above the limit."""
+        """List the connections with unread replies, if those are above the limit."""
         return list(self._sizes) if sum(self._sizes.values()) > self._enough else []
 
     def full(self, token: bytes) -> bool:
-        """Whether large reads of this token must wait."""
+        """Return whether large reads of this token must wait."""
         return any(connection.token == token for connection in self.too_many())
 
     async def room(self, token: bytes) -> None:
-        """Wait until they need not."""
+        """Wait until large reads of this token may go on."""
         while self.full(token):
             await self._waiting.park()
 
     def close_stalled(self) -> None:
-        """Above the limit, the token that keeps most loses the connections that made no progress since the last call."""
+        """Close connections above the limit: those of the token that keeps most, if they made no progress since the last
+        call."""
         for connection in self._of_largest_token() if self.too_many() else ():
             if connection.stalled:
                 self._close(connection, "reads nothing")
@@ -134,7 +136,7 @@ class Connection:
         self.fd = fd
         self.number = number
         self.client: Client
-        """Sends its commands to other peers, once it has proved a token."""
+        """The client that sends its commands to other peers, once it has proved a token."""
         self.reader = CommandReader()
         self.protocol = 2
         self.database = 0
@@ -145,27 +147,27 @@ class Connection:
         """Set when it has proved a token, or is closed."""
         self.closed = trio.Event()
         self.busy = False
-        """A command is being done."""
+        """Whether a command is being done."""
         self.resumes = False
-        """The server is about to call `go_on`."""
+        """Whether the server is about to call `go_on`."""
         self.ends = False
-        """Close it when everything is sent."""
+        """Whether to close it when everything is sent."""
         self.queued: list[Queued] | None = None
         """The commands since MULTI."""
         self.queued_bytes = 0
         """How many bytes they have."""
         self.broken = False
-        """One of them was wrong."""
+        """Whether one of them was wrong."""
         self.watched: dict[bytes, int] = {}
         """The versions of the keys that the client watches; 0 if they were missing."""
         self.failed_watches = 0
         """How many WATCH commands have not succeeded since the last EXEC, DISCARD or UNWATCH."""
         self.stalled = False
-        """No byte came or went since `Unread.close_stalled`."""
+        """Whether no byte came or went since `Unread.close_stalled`."""
         self._ahead = bytearray()
         """What came while replies waited. The reader gets it in pieces, as from the socket."""
         self._all_read = False
-        """The client sends nothing more, but may still read."""
+        """Whether the client sends nothing more, but may still read."""
         self.one_by_one: list[Action] = []
         """Reads that were too large together. They come before the next command."""
         self._next: list[bytes] | None = None
@@ -200,7 +202,7 @@ class Connection:
             self.server.epoll.modify(self.fd, events)
 
     def on_events(self, events: int) -> None:
-        """The socket is ready, or broken."""
+        """Handle a socket that is ready or broken."""
         if events & (select.EPOLLHUP | select.EPOLLERR):
             self.close()
         elif events & WRITABLE:
@@ -310,7 +312,7 @@ class Connection:
         self.finish([])
 
     def give_back(self, words: list[bytes]) -> None:
-        """The next command is to be this one again."""
+        """Put a command back, so that `next` returns it again."""
         self._next = words
 
     def reply(self, value: Any) -> None:
@@ -318,7 +320,7 @@ class Connection:
         self._replies.append(encode(value, self.protocol))
 
     def finish(self, replies: Sequence[Any]) -> None:
-        """The commands that were being done have these replies."""
+        """Send the replies to the commands that were being done, and let the next ones begin."""
         self.busy = False
         if self._moved:
             self._moved.unpark_all()

@@ -18,14 +18,14 @@ NAME_BYTES = 1024
 
 
 def ping(_: Connection, *words: bytes) -> bytes | str:
-    """PING [message]."""
+    """Do PING [message]."""
     if len(words) > 1:
         raise wrong_number(b"PING")
     return words[0] if words else "PONG"
 
 
 def too_long(connection: Connection) -> str:
-    """The reply to a command that was too long to be read."""
+    """Raise the error reply to a command that was too long to be read."""
     if connection.reader.was_dropped:
         raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")
     most = connection.reader.limit_bytes / (1 << 20)
@@ -33,7 +33,7 @@ def too_long(connection: Connection) -> str:
 
 
 def end_connection(connection: Connection, *_: bytes) -> str:
-    """QUIT."""
+    """Do QUIT: close the connection after the reply."""
     connection.ends = True
     return "OK"
 
@@ -46,7 +46,7 @@ def set_name(connection: Connection, name: bytes) -> None:
 
 
 def client_command(connection: Connection, what: bytes, *words: bytes) -> Any:
-    """CLIENT, with its subcommands."""
+    """Do CLIENT, with its subcommands."""
     match what.upper(), words:
         case b"ID", ():
             return connection.number
@@ -62,7 +62,7 @@ def client_command(connection: Connection, what: bytes, *words: bytes) -> Any:
 
 
 def config_command(_: Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
-    """CONFIG GET: what redis-benchmark asks for."""
+    """Do CONFIG GET, for the settings that redis-benchmark asks for."""
     if what.upper() != b"GET":
         raise RedisError("ERR the settings of a peer are in its settings file")
     known = {b"save": b"", b"appendonly": b"yes", b"databases": b"%d" % DATABASES}
@@ -70,7 +70,7 @@ def config_command(_: Connection, what: bytes, *names: bytes) -> dict[bytes, byt
 
 
 def script_command(_: Connection, what: bytes, *words: bytes) -> Any:
-    """SCRIPT LOAD, EXISTS and FLUSH."""
+    """Do SCRIPT LOAD, EXISTS and FLUSH."""
     match what.upper(), words:
         case b"LOAD", (text,):
             return script_of(text)

@@ -15,7 +15,7 @@ _NUMBERS = {prefix: number for number, prefix in enumerate(_PREFIXES)}
 
 
 def selected(text: bytes) -> int:
-    """The argument of SELECT. Raises `RedisError`."""
+    """Parse the argument of SELECT. Raises `RedisError`."""
     number = integer(text)
     if not -(1 << 31) <= number < 1 << 31:
         raise RedisError(f"ERR value is out of range, value must between {-(1 << 31)} and {(1 << 31) - 1}")
@@ -25,17 +25,17 @@ def selected(text: bytes) -> int:
 
 
 def prefix_of(database: int) -> bytes:
-    """What the keys of a database begin with, in the cluster."""
+    """Return what the keys of a database begin with, in the cluster."""
     return _PREFIXES[database]
 
 
 def database_of(key: bytes) -> int:
-    """The database that a key of the cluster belongs to."""
+    """Return the database that a key of the cluster belongs to."""
     return _NUMBERS.get(key[: key.find(b":") + 1], 0)
 
 
 def in_database(action: Action, database: int) -> Action:
-    """The action with the keys that it has in the cluster."""
+    """Return the action with the keys that it has in the cluster."""
     return action._replace(steps=_prefixed(action.steps, _PREFIXES[database])) if database else action
 
 

@@ -45,8 +45,10 @@ class ReplyTooLarge(RedisError):
 
 
 async def _get_some(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
-    """The results of `GetStep`s for the first keys, at least one. They are read at one moment, in one group, and have at
-    most 1 MiB. (`Client.get_many` has no such limit.) Raises `KvError`."""
+    """Return the results of `GetStep`s for the first keys, at least one.
+
+    They are read at one moment, in one group, and have at most 1 MiB. (`Client.get_many` has no such limit.) Raises
+    `KvError`."""
     if len(keys) > 1:
         reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
         if rows := read_result(reply, reads_of):
@@ -69,12 +71,12 @@ class Job:
         self._steps = [(number, step) for number, action in enumerate(actions) for step in action.steps]
         self._results: list[StepResult] = [None] * len(self._steps)
         self._errors: dict[int, KvError] = {}
-        """By the numbers of the actions."""
+        """The errors, by the numbers of the actions."""
         self._size = 0
         """How many bytes of values it keeps."""
 
     async def replies(self) -> list[Any]:
-        """Do them, and return their replies. Raises `ReplyTooLarge`."""
+        """Do the actions, and return their replies. Raises `ReplyTooLarge`."""
         match self._actions[0].read:
             case Method.GET:
                 await self._get_all()
@@ -99,7 +101,7 @@ class Job:
         return replies
 
     def _parts(self) -> Iterator[list[int]]:
-        """The numbers of the steps to read, some at a time. What has failed is left out."""
+        """Yield the numbers of the steps to read, some at a time. What has failed is left out."""
         for at in range(0, len(self._steps), KEYS_TOGETHER):
             if self._gone():
                 return
@@ -107,7 +109,7 @@ class Job:
             yield [number for number in part if self._steps[number][0] not in self._errors]
 
     def _fail(self, owners: Iterable[int], error: KvError) -> None:
-        """These actions have failed. If the outcome of one was unknown already, it stays so."""
+        """Give these actions an error. If the outcome of one was unknown already, it stays so."""
         for owner in owners:
             if not isinstance(self._errors.get(owner), Maybe):
                 self._errors[owner] = error.with_traceback(None)  # which has this job: a cycle
@@ -149,7 +151,7 @@ class Job:
             self._fail([owner], error)
 
     async def _write_all(self) -> None:
-        """All shards at once."""
+        """Do the steps of all shards concurrently."""
         try:
             shards = await self._client._shards()
         except KvError as error:
@@ -209,7 +211,7 @@ class Job:
 
 
 async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
-    """WATCH: the versions of keys, 0 for those that are missing."""
+    """Read the versions of keys for WATCH, with 0 for those that are missing."""
     versions: dict[bytes, int] = {}
     left = sorted(map(key_bytes, keys), key=client._router.owner)
     while left:
@@ -220,7 +222,8 @@ async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
 
 
 async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
-    """The results of `GetStep`s in one shard at one moment, without a write, and without the times until they expire."""
+    """Return the results of `GetStep`s in one shard at one moment, without a write, and without the times until they
+    expire."""
     shards = await client._shards()
     if len({shard_of(key_bytes(key), shards) for key in keys}) > 1:
         raise SeveralShards("the keys are in several shards")

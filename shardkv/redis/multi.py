@@ -17,7 +17,7 @@ from shardkv.redis.protocol import ABORTED, COMMAND_BYTES
 
 
 def begin(connection: Connection) -> str | RedisError:
-    """MULTI."""
+    """Do MULTI: begin to queue commands."""
     if connection.queued is not None:
         return RedisError("ERR MULTI calls can not be nested")  # not raised: the transaction goes on
     connection.queued, connection.queued_bytes, connection.broken = [], 0, False
@@ -37,7 +37,7 @@ def queue(connection: Connection, command: Queued) -> str:
 
 
 def discard(connection: Connection) -> str:
-    """DISCARD."""
+    """Do DISCARD: drop the queued commands and the watched keys."""
     if connection.queued is None:
         raise RedisError("ERR DISCARD without MULTI")
     connection.queued, connection.queued_bytes = None, 0
@@ -66,7 +66,7 @@ def end(connection: Connection, exec_arguments: Sequence[bytes]) -> tuple[list[Q
 
 
 async def watch(connection: Connection, keys: Sequence[bytes]) -> str:
-    """WATCH."""
+    """Do WATCH: remember the versions of these keys. A key that is watched already keeps its first version."""
     if len(connection.watched) + len(keys) > MAX_STEPS:
         raise RedisError(f"ERR a client can watch at most {MAX_STEPS} keys")
     prefix = prefix_of(connection.database)
@@ -76,20 +76,22 @@ async def watch(connection: Connection, keys: Sequence[bytes]) -> str:
 
 
 def unwatch(connection: Connection) -> str:
-    """UNWATCH."""
+    """Do UNWATCH: forget the watched keys, and any failed WATCH."""
     connection.watched, connection.failed_watches = {}, 0
     return "OK"
 
 
 def select(connection: Connection, number: bytes) -> str:
-    """SELECT."""
+    """Do SELECT: choose the connection's database."""
     connection.database = selected(number)
     return "OK"
 
 
 def actions_of(connection: Connection, queued: Sequence[Queued]) -> list[Action]:
-    """What EXEC does. A command with wrong arguments has no steps, and its reply is the error. A command about the connection
-    has none either: it is done when its reply is made, so only if the transaction was. Raises `Unsupported`."""
+    """Make the actions for EXEC.
+
+    A command with wrong arguments has no steps, and its reply is the error. A command about the connection has none either:
+    it is done when its reply is made, so only if the transaction was. Raises `Unsupported`."""
     database, actions = connection.database, []
     for do, words, on_keys in queued:
         try:
@@ -114,13 +116,13 @@ def _reply(do: Callable[[], Any], _: Results) -> Any:
 
 
 async def execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
-    """The reply to EXEC."""
+    """Commit the transaction, and return the reply to EXEC."""
     done = await client._transact(command)
     return answers(queued, done.results) if done.held else ABORTED
 
 
 async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
-    """The same without a write. The first keys are watched, and must have these versions. The others are the steps'."""
+    """Answer EXEC without a write. The first keys are watched, and must have these versions. The others are the steps'."""
     rows = await read_at_once(client, keys)
     holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
     return answers(queued, rows[len(versions) :]) if holds else ABORTED

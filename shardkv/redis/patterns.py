@@ -21,8 +21,9 @@ _TOKEN = re.compile(rb"\*+|\?|\[(\^?(?:\\.|[^\]]-.|[^\]])*)\]?|\\?(.)", re.DOTAL
 
 
 def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
-    """What all keys that match a pattern begin with, and a function that says whether such a key matches. Patterns have `*`,
-    `?`, `[abc]`, `[^abc]`, `[a-z]`, and a backslash before a character that stands for itself."""
+    """Return what all keys that match a pattern begin with, and a function that says whether such a key matches.
+
+    Patterns have `*`, `?`, `[abc]`, `[^abc]`, `[a-z]`, and a backslash before a character that stands for itself."""
     if len(pattern) > PATTERN_BYTES:
         raise RedisError(f"ERR a pattern has at most {PATTERN_BYTES} bytes")
     special = _SPECIAL.search(pattern)
@@ -57,7 +58,7 @@ def _between_stars(pattern: bytes) -> list[bytes]:
 
 
 async def matching(keys: Iterable[bytes], matches: Callable[[bytes], Any], pattern_bytes: int) -> list[bytes]:
-    """The keys that match."""
+    """Return the keys that match. Other tasks run after each `MATCH_WORK`."""
     found = []
     work = 0
     for key in keys:
@@ -71,7 +72,7 @@ async def matching(keys: Iterable[bytes], matches: Callable[[bytes], Any], patte
 
 
 def _one_of(inside: bytes) -> bytes:
-    """The regular expression for what stands in brackets."""
+    """Return the regular expression for what stands in brackets."""
     other = inside[:1] == b"^"
     ranges = b""
     for escaped, low, high in re.findall(rb"\\(.)|(.)(?:-(.))?", inside[other:], re.DOTALL):

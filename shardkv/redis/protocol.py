@@ -25,9 +25,9 @@ LINE_BYTES = 64 << 10
 
 
 class CommandReader:
-    """Takes commands out of the bytes that a client sends. A command is a list of words. It comes as an array of them, or
-    on a line. `limit_bytes` is the most that one may have. A longer one is skipped, and becomes `TOO_LONG`. But a stranger's
-    is an error.
+    """A parser that takes commands out of the bytes that a client sends. A command is a list of words. It comes as an array
+    of them, or on a line. `limit_bytes` is the most that one may have. A longer one is skipped, and becomes `TOO_LONG`. But a
+    stranger's is an error.
 
     (The package hiredis does this ten times as fast. But it makes room for as many words as a client announces: 13 bytes
     of a stranger cost 8 GB, and stopped the process for four seconds.)
@@ -65,7 +65,7 @@ class CommandReader:
         return self.limit_bytes == STRANGER_BYTES
 
     def feed(self, data: bytes) -> None:
-        """These bytes have come."""
+        """Add bytes that the client has sent."""
         skip = max(self._at - len(self._data), 0)
         self._data = self._data[self._at :] + data if self._at < len(self._data) else data
         self._at = skip
@@ -75,8 +75,9 @@ class CommandReader:
         self._drops = self._count > 0
 
     def next(self) -> list[bytes] | None:
-        """The next command, which may be empty. None if it is not complete. Raises `RedisError` if this is none, and then
-        each time."""
+        """Return the next command, which may be empty, or None if it is not complete.
+
+        Raises `RedisError` if the bytes are no command, and again at each later call."""
         if self._wrong:
             raise RedisError(self._wrong)
         try:
@@ -156,7 +157,7 @@ class CommandReader:
 
 
 def _number(data: bytes, at: int, end: int, kind: bytes) -> int:
-    """The number after a character that says its kind. -2 if there is none."""
+    """Parse the number after a character that says its kind. -2 if there is none."""
     try:
         return int(data[at + 1 : end]) if data[at] == kind[0] else -2
     except ValueError:
@@ -171,7 +172,7 @@ _ESCAPED = re.compile(rb'\\(["\\])')
 
 
 def _typed(line: bytes) -> list[bytes]:
-    """The words of a line, with quotes as in a shell. (`shlex` takes 90 ms for one long word.)"""
+    """Split a line into words, with quotes as in a shell. (`shlex` takes 90 ms for one long word.)"""
     if not _LINE.fullmatch(line):
         raise RedisError("ERR Protocol error: unbalanced quotes in request")
     # A line has no newline, so that can stand between the words while their quotes are removed.
@@ -188,7 +189,7 @@ ABORTED = object()
 
 
 def encode(value: Any, protocol: int) -> bytes:
-    """A reply in RESP2 or RESP3."""
+    """Encode a reply in RESP2 or RESP3."""
     if value is ABORTED:  # RESP2 has a null array and a null string; RESP3 has only one null
         return b"*-1\r\n" if protocol == 2 else b"_\r\n"
     match value:

@@ -37,7 +37,7 @@ def _renew(key: bytes, token: bytes, ttl: bytes) -> Action:
 
 
 def _left(key: bytes, token: bytes) -> Action:
-    """For how many ms a lock is still the caller's. 0 if it is not, or does not expire."""
+    """Tell for how many ms a lock is still the caller's. 0 if it is not, or does not expire."""
 
     def answer(found: Results) -> int:
         row = as_read(found[0])
@@ -53,12 +53,12 @@ def _replace(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
 
 
 def _add(key: bytes, amount: bytes) -> Action:
-    """INCRBY."""
+    """Do INCRBY."""
     return Action((AddStep(key, integer(amount)),), lambda found: found[0], loud=True)
 
 
 def _add_if_present(key: bytes, amount: bytes) -> Action:
-    """INCRBY if the key exists. Otherwise the reply is null."""
+    """Do INCRBY if the key exists. Otherwise the reply is null."""
     step = Transact((Check(key),), _add(key, amount).steps)
     return Action((step,), lambda found: next(iter(as_outcome(found[0]).results), None), loud=True)
 
@@ -91,7 +91,7 @@ SCRIPTS = {
 
 
 def script_of(text: bytes) -> bytes:
-    """The SHA-1 of a script. Raises `RedisError` if it is none of `SCRIPTS`."""
+    """Return the SHA-1 of a script. Raises `RedisError` if it is none of `SCRIPTS`."""
     digest = sha1(text).hexdigest().encode()
     if digest not in SCRIPTS:
         raise RedisError(

@@ -129,7 +129,7 @@ class _Request:
         """See `Request.rest`. There are no limits here."""
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """Never: a connection has one such request at a time."""
+        """Decline: a connection has one such request at a time."""
         return False
 
 
@@ -141,13 +141,13 @@ FIND_GROUPS_S = 1.0
 
 
 def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
-    """The clients that send a user's commands to other peers. They share what they know about the groups."""
+    """Create the clients that send a user's commands to other peers. They share what they know about the groups."""
     first = make_client(rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=DEADLINE_S)
     return first, *(Client(first._router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
 
 
 Decoder = Callable[[Reply], Results | None]
-"""Makes the results of some steps from the OK reply of the node. None if it has left some keys out."""
+"""A function that makes the results of some steps from the OK reply of the node. None if it has left some keys out."""
 
 _ONE_READ: dict[Method, Decoder] = {
     Method.GET: lambda reply: [KeyRead(*versioned_of(reply))],
@@ -165,7 +165,7 @@ def _written(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> Re
 
 
 def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> list[Any] | None:
-    """The replies to some actions, from that of the node. None if it has done nothing."""
+    """Make the replies to some actions, from that of the node. None if it has done nothing."""
     if reply.code is Code.MAYBE:
         return [error_of(Maybe(reason_of(reply)))] * len(actions)
     if reply.code is Code.NO_KEY:  # only the read of a single key gets this
@@ -204,9 +204,11 @@ class _Share:
 
 
 class RedisServer:
-    """Answers Redis' clients at one port. `clients_of` is called once for each user. `node` is the number of the
-    group that this peer belongs to, and what takes its requests. `access` has the tokens that clients must prove; without
-    it, everybody may do everything. `level` returns the level of this peer's group."""
+    """The server for Redis' clients at one port.
+
+    `clients_of` is called once for each user. `node` is the number of the group that this peer belongs to, and what takes its
+    requests. `access` has the tokens that clients must prove; without it, everybody may do everything. `level` returns the
+    level of this peer's group."""
 
     def __init__(
         self,
@@ -225,7 +227,7 @@ class RedisServer:
         self._clients_of = clients_of
         self._clients: dict[bytes, Sequence[Client]] = {}
         self._router = clients_of(None)[0]._router
-        """Knows the groups before the first user comes. By then the controllers may be down."""
+        """A router that knows the groups before the first user comes. By then the controllers may be down."""
         self.troubles = Troubles(on_trouble)
         self.arriving = Kept(self._limits.arriving_bytes_max)
         self.unread = Unread(self._limits.unread_all_max)
@@ -237,7 +239,7 @@ class RedisServer:
         self._count = 0
         self._open: dict[int, Connection] = {}
         self._strangers: dict[Connection, None] = {}
-        """Those that have not proved a token."""
+        """The connections that have not proved a token."""
         self._shares: dict[bytes, _Share] = {}
         self._asked: list[_Request] = []
         """What the node gets next."""
@@ -348,7 +350,9 @@ class RedisServer:
         return error_of(Maybe(why)) if may_write else RedisError(f"ERR {why}")
 
     def _close_for(self, connection: Connection, problem: Exception) -> None:
-        """After a bug that may have lost commands or replies. The client would take later replies for theirs."""
+        """Close a connection after a bug that may have lost commands or replies.
+
+        The client would take later replies for theirs."""
         self._failure(problem, may_write=True)
         connection.close()
 
@@ -359,7 +363,7 @@ class RedisServer:
             self._close_for(connection, problem)
 
     def _start(self, connection: Connection, work: Callable[..., Awaitable[None]], *args: Any) -> None:
-        """As `_or_close`, in a task."""
+        """Run `work` in a task, and close the connection if it meets a bug."""
 
         async def task() -> None:
             try:
@@ -370,12 +374,12 @@ class RedisServer:
         self._nursery.start_soon(task)
 
     def continue_soon(self, connection: Connection) -> None:
-        """A connection has more commands to do. Not now, because this may be a turn of the node."""
+        """Let a connection do its next commands soon. Not now, because this may be a turn of the node."""
         self._ready.append(connection)
         self._wake.set()
 
     def wait_for_place(self, connection: Connection, scope: trio.CancelScope) -> None:
-        """The beginning of a long command has come. The rest stays in the socket until there is a place for it."""
+        """Wait, in a task, for a place for a long command that has begun. Its rest stays in the socket meanwhile."""
         self._start(connection, connection.take_place, self._shares[connection.token].long_places, scope)
 
     def _give(self) -> None:
@@ -425,7 +429,7 @@ class RedisServer:
         return entry.do(connection, *words)
 
     def _allow(self, connection: Connection, needed: Role) -> None:
-        """Raises `RedisError` if the client's token does not give this role, or not any more."""
+        """Raise `RedisError` if the client's token does not give this role, or not any more."""
         if self._access is not None and needed:
             found = self._access.find(connection.token)
             if found is None:
@@ -464,7 +468,7 @@ class RedisServer:
                 size += size_of(words)
 
     def _similar(self, connection: Connection, words: list[bytes], read: Method | None) -> Action | None:
-        """The action of a command if it is of this kind. A wrong command gets its error when its turn comes."""
+        """Return the action of a command if it is of this kind. A wrong command gets its error when its turn comes."""
         name = words[0].upper() if words else b""
         entry = self._actions.get(name)
         if entry is None:
@@ -503,8 +507,9 @@ class RedisServer:
     def _request(
         self, router: Router, steps: Sequence[Step], read: Method | None
     ) -> tuple[Method, list[Any], Decoder] | None:
-        """The request to this peer's own node for some steps, and how to get their results from its reply. None if the
-        group does not serve all keys, or if it takes several requests."""
+        """Return the request to this peer's own node for some steps, and how to get their results from its reply.
+
+        None if the group does not serve all keys, or if it takes several requests."""
         first_key = steps[0].key
         if self._node is None or len(steps) > MAX_PAGE_ROWS:
             return None
@@ -556,7 +561,7 @@ class RedisServer:
             self._answer(connection, actions, replies)
 
     def _call_large(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
-        """As `_call`, for a command on many keys. It keeps `words` while it waits for its turn."""
+        """Do as `_call` does, for a command on many keys. It keeps `words` while it waits for its turn."""
         self._call(connection, self._shares[connection.token].run, size_of(words), *call)
 
     def _call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
@@ -603,7 +608,7 @@ class RedisServer:
         }
 
     def _auth(self, connection: Connection, *words: bytes) -> str:
-        """AUTH [any name] token."""
+        """Do AUTH [any name] token."""
         if self._access is None:
             return "OK"
         try:
@@ -638,7 +643,7 @@ class RedisServer:
         connection.known.set()
 
     def _hello(self, connection: Connection, *words: bytes) -> dict[bytes, Any]:
-        """HELLO [protocol] [AUTH name token] [SETNAME name]."""
+        """Do HELLO [protocol] [AUTH name token] [SETNAME name]."""
         protocol = connection.protocol
         if words and (protocol := integer(words[0])) not in (2, 3):
             raise RedisError("NOPROTO unsupported protocol version")
@@ -668,7 +673,7 @@ class RedisServer:
         return {} if words else []
 
     def _info(self, connection: Connection, *sections: bytes) -> bytes:
-        """INFO: what clients look for."""
+        """Do INFO, with the fields that clients look for."""
         return (
             b"# Server\r\nredis_version:%b\r\nredis_mode:standalone\r\nos:Linux\r\narch_bits:64\r\nprocess_id:%d\r\n"
             b"# Clients\r\nconnected_clients:%d\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:0\r\n"
@@ -677,7 +682,7 @@ class RedisServer:
     # --- scripts and transactions --------------------------------------------------------------------------------------
 
     def _run(self, connection: Connection, digest: bytes, count: bytes, *words: bytes) -> Any:
-        """EVALSHA sha1 number-of-keys key ... argument ..."""
+        """Do EVALSHA sha1 number-of-keys key ... argument ..."""
         script = SCRIPTS.get(digest.lower())
         if script is None:
             raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
@@ -721,11 +726,11 @@ class RedisServer:
 
 
 _NOT_QUEUED = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG)
-"""These commands are looked at when they come, also after MULTI."""
+"""The commands that are handled when they come, also after MULTI."""
 
 
 def _shard_of(router: Router, action: Action) -> int | None:
-    """None if its keys are in several shards, or if the shards are not known yet."""
+    """Return the shard of an action's keys; None if they are in several, or if the shards are not known yet."""
     if not router.owner(0):
         return None
     shard, *others = {router.shard_of(step.key) for step in action.steps}
