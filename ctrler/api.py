@@ -310,7 +310,8 @@ def _recover_fields(args: list[Any]) -> list[Any]:
     """Check the arguments of a RECOVER request, which gives the shards of lost groups to other groups. Returns the fields
     of a `Recover` tuple: the request id, and a `RecoveryOrder` that names the lost groups and their successors."""
     request, lost, peers, highest, held, text = array(args, 6)
-    owners = {checked_shard(shard): checked_gid(gid) for shard, gid in (array(pair, 2) for pair in array(held))}
+    pairs = (array(pair, 2) for pair in array(held))
+    owners = {checked_shard(shard): checked_gid(gid) for shard, gid in pairs}
     highest = checked_int(highest, 0, MAX_NUM, "a number")
     order = RecoveryOrder(checked_gids(lost), checked_peers(peers), highest, owners, _checked_text(text)[:TEXT_MAX])
     return [checked_request(request), order]
@@ -327,7 +328,8 @@ def _standing_fields(args: list[Any]) -> list[Any]:
     """
     try:
         gid, names = array(args, 2)
-        return [gid, checked_names(names) if checked_int(gid, 0, MAX_GID, "a group") and names is not None else None]
+        is_shard_group = checked_int(gid, 0, MAX_GID, "a group") != 0
+        return [gid, checked_names(names) if is_shard_group and names is not None else None]
     except CodecError as problem:
         raise Refused(str(problem)) from problem
 
@@ -547,9 +549,8 @@ class ControllerClient:
         began = trio.current_time()
         await self._group.choose(deadline_s)
         if deadline_s is not None:
-            deadline_s = max(
-                0.0, deadline_s - int(10 * (trio.current_time() - began)) / 10
-            )  # error messages show tenths
+            spent_s = int(10 * (trio.current_time() - began)) / 10  # error messages show tenths
+            deadline_s = max(0.0, deadline_s - spent_s)
         return await self._group.call(
             method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
         )

@@ -268,7 +268,9 @@ def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, 
     addresses, written_in, *more = unpack_record(value, 3 if len(array(loads_stored(value))) == 4 else 2)
     if type(addresses) is not dict or any(type(k) is not str or type(v) is not str for k, v in addresses.items()):
         raise CodecError(f"not the addresses of a group: {addresses!r:.60}")
-    return (addresses, checked_identity(more[0]) if more else 0) if cluster in (None, written_in) else ({}, 0)
+    if cluster not in (None, written_in):
+        return {}, 0
+    return addresses, checked_identity(more[0]) if more else 0
 
 
 # --- the stores ------------------------------------------------------------------------------------------------------

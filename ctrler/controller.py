@@ -322,19 +322,22 @@ class Controller:
                 except ChangeOutdated:
                     pass
                 except SourceEmptied as error:
-                    self._progress.trouble, recover = "", command("shardkv recover", error.gid)
+                    # Waiting cannot bring the group's shards back.
+                    recover = command("shardkv recover", error.gid)
+                    self._progress.trouble = ""
                     with suppress(NotRunning):
                         await self._cancel_because(num, f"group {error.gid} has lost its data; run `{recover}`")
                 except UnexpectedReply:
                     # The reason may be that a group was not yet told to delete an old copy, or to serve a shard again.
                     await self.cleaner.add_missing_keeps(state.current, self.cleaner.groups.keys())
                     await self.cleaner.clean()
-                    before, (cleanup, _) = cleanup, await self.cleaner.read_cleanup()
-                    if cleanup == before and self.cleaner.unreachable.isdisjoint(
-                        {*state.current.groups, *change.config.groups}
-                    ):
-                        raise
+                    previous_cleanup = cleanup
+                    cleanup, _ = await self.cleaner.read_cleanup()
+                    members = {*state.current.groups, *change.config.groups}
+                    if cleanup == previous_cleanup and self.cleaner.unreachable.isdisjoint(members):
+                        raise  # the cleanup has missed no member and changed nothing, so it cannot help
             state = await self.read_state()
+        # Another controller has finished the change. Its latest record says whether it was cancelled meanwhile.
         if state.change is not None and state.change.config.num == num:
             change = state.change
         return _outcome(change, (await self.records.past(num)).config, self._causes)
@@ -559,7 +562,7 @@ class Controller:
         old, new = state.current, change.config
         moves = [(source, target) for source, target in zip(old.shards, new.shards, strict=True) if source != target]
         needed = {target for _, target in moves} | (new.groups.keys() - old.groups.keys())
-        if self.repairs().of(new.num) is None:
+        if self.repairs().of(new.num) is None:  # a repair does not call its sources
             needed |= {source for source, _ in moves}
         if needed.isdisjoint(gids):
             return False

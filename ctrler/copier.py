@@ -59,6 +59,7 @@ class Copier:
                     room.close()
 
     async def _act(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
+        """Do the next action of `copy`, and report the result to it. `room` holds its share of the freeze limit."""
         match copy.action:
             case Action.PROBE | Action.RECHECK:
                 _target_is_at(copy, await calls.probe())
@@ -80,6 +81,8 @@ class Copier:
                 except CopyRefused as refusal:
                     copy.refused(str(refusal))
             case Action.RESTART:
+                # The target has dropped the copy that it refused. Repeated refusals suggest damage at the source, so the
+                # retries slow down, and the status says why.
                 if copy.pause_s:
                     trouble = f"shard {calls.shard} was copied {copy.refusals} times and not installed: {copy.trouble}"
                     await calls.pause(copy.pause_s, trouble)

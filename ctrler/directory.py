@@ -164,9 +164,8 @@ class GroupDirectory:
         in the configuration already."""
         while self._level() >= features.IDENTITIES:
             addresses, identity, version = await self._read_group(gid)
-            if (
-                not identity or gid in (await self._records.read_state()).members
-            ):  # if it is a member, another controller has made the join first
+            # If it is a member, another controller has made the join first.
+            if not identity or gid in (await self._records.read_state()).members:
                 return
             if await self._put_group(gid, addresses, 0, version):
                 return
@@ -240,15 +239,19 @@ class GroupDirectory:
     async def _report(
         self, gid: int, addresses: Mapping[str, str], newest: bool, removed: Callable[[int], bool]
     ) -> None:
+        """Do the work of `report`, for a caller that holds the lock. Start again if the conditional write fails."""
         while True:
             known, identity, version = await self._read_group(gid, newest=newest)
             if (merged := _merged(known, addresses, removed)) == known:
                 return
+            # The report may come from a second group with this number. So a member without an identity, as just after its
+            # join, first gets one at the known addresses. If that fails, nothing tells the two apart, and the report counts.
             may_lack_identity = known and not identity and self._level() >= features.IDENTITIES
             if may_lack_identity and gid in (await self._records.read_state()).members:
-                with suppress(Unavailable, Refused):  # if a group runs at the known addresses, it gets the identity
+                with suppress(Unavailable, Refused):
                     await self.identify(gid, ANSWER_S)
                     continue
+            # An identity reserves the number only for a member: after a leave, a new group may take it.
             if identity and gid in (await self._records.read_state()).members:
                 peers = [self.group_at(gid, (address,)) for address in addresses.values()]
                 if not await any_has_identity(peers, identity):

@@ -96,7 +96,9 @@ def pending_work(renewed: bool, epoch: int, restoring: bytes | None) -> str:
     so if `shardkv ctrl renew` created them (`renewed`), or if a rebuild has begun and raised their generation number
     (`epoch`) above 0. Otherwise the cluster is new, and the result is "".
     """
-    return "restore" if restoring is not None else "rebuild" if renewed or epoch else ""
+    if restoring is not None:
+        return "restore"
+    return "rebuild" if renewed or epoch else ""
 
 
 def _held(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:

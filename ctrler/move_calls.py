@@ -257,9 +257,9 @@ class MoveCalls:
             reply = await self.command(self.target, "withdraw", DeleteShard(self.shard, self._num))
             if reply.code in (Code.OK, Code.INSTALLED):
                 return reply.code is Code.OK
-            if (
-                not has_lost_it(reply) and reply.code is not Code.BAD_REQUEST
-            ):  # below level 6, a group knows no identities
+            # Below level 6, a group knows no identities, and replies BAD_REQUEST.
+            is_stand_in = has_lost_it(reply) or reply.code is Code.BAD_REQUEST
+            if not is_stand_in:
                 raise self._unexpected(self.target, "withdraw", reply)
             await self._check_progress(self.target, "withdraw", began)
             await trio.sleep(ANSWER_S)

@@ -139,31 +139,28 @@ def decide(
     decision = Decision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
-    by_shard: dict[int, dict[int, Holding]] = {}
-    for gid, held in answers.items():
-        for shard, record in held.shards.items():
-            by_shard.setdefault(shard, {})[gid] = record
+    by_shard = _records_by_shard(answers)
     for shard in range(shards):
         records = by_shard.get(shard, {})
         owner = _owner(shard, records, answers.keys(), lost)
         if owner is not None:
             decision.owners.append(owner)
-            decision.tasks |= {
-                CleanupTask(gid, shard, record.num, keep=gid == owner)
-                for gid, record in records.items()
-                if record.state != State.DELETED and (gid, record.state) != (owner, State.SERVING)
-            }
+            decision.tasks |= _cleanup_tasks(shard, records, owner)
             if records[owner].state == State.FROZEN:
                 decision.undone.append(shard)
             continue
-        by_age = sorted(records.items(), key=lambda item: -item[1].num)
-        sent_to = {gid: record.gid for gid, record in by_age if record.gid is not None and record.gid not in answers}
+        # No answer has a copy that is certainly the latest, so follow the shard to where the groups have sent it.
+        newest_first = sorted(records.items(), key=lambda item: -item[1].num)
+        sent_to = {
+            gid: record.gid for gid, record in newest_first if record.gid is not None and record.gid not in answers
+        }
         unasked = {to: answers[gid].addresses[to] for gid, to in sent_to.items() if to not in (NOBODY, *lost, *retired)}
         hints |= unasked
         if lost and not unasked:
+            # Only a lost group can have it. Without a trace, any of them will do, because they are recovered together.
             decision.owners.append(next((to for to in sent_to.values() if to in lost), min(lost)))
             decision.orphans.append(shard)
-        elif not lost and by_age and by_age[0][1].gid == NOBODY:  # the last group has left
+        elif not lost and newest_first and newest_first[0][1].gid == NOBODY:  # the last group has left
             decision.owners.append(NOBODY)
         else:
             unclear.append(shard)
@@ -174,6 +171,24 @@ def decide(
     return decision
 
 
+def _records_by_shard(answers: Mapping[int, Holdings]) -> dict[int, dict[int, Holding]]:
+    """Regroup the groups' answers as {shard: {gid: record}}."""
+    by_shard: dict[int, dict[int, Holding]] = {}
+    for gid, held in answers.items():
+        for shard, record in held.shards.items():
+            by_shard.setdefault(shard, {})[gid] = record
+    return by_shard
+
+
+def _cleanup_tasks(shard: int, records: Mapping[int, Holding], owner: int) -> set[CleanupTask]:
+    """Return the tasks that remain until `owner` serves the shard and no other group has a copy of it."""
+    return {
+        CleanupTask(gid, shard, record.num, keep=gid == owner)
+        for gid, record in records.items()
+        if record.state != State.DELETED and (gid, record.state) != (owner, State.SERVING)
+    }
+
+
 def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]) -> int | None:
     """Return the group that holds the latest copy of `shard`, for controllers that have lost the configuration. Returns
     None if the answers leave a doubt, for example because the shard may have moved on to a group that was not `asked`, or
@@ -182,36 +197,50 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
     copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
     if not copies:
         return None
+    holder = _newest_holder(shard, copies)
+    newest = copies[holder]
+    has_target = newest.state == State.FROZEN and newest.gid != NOBODY
+    if has_target and _may_have_arrived(holder, records, asked, lost):
+        return None  # the target may have accepted writes that the frozen copy lacks
+    return holder
+
+
+def _newest_holder(shard: int, copies: Mapping[int, Holding]) -> int:
+    """Return the group with the newest of these copies. Raises `Refused` if another serves one that was not given up."""
     # Under one number, a source that was told to keep the shard comes before a target that serves it: an operator has
     # given up that target's copy. A frozen source comes last.
-    owner = max(
+    holder = max(
         copies, key=lambda gid: (copies[gid].num, copies[gid].state == State.SERVING, not copies[gid].came_with_num)
     )
-    last = copies[owner]
+    newest = copies[holder]
     for gid, other in copies.items():
-        given_up = other.num == last.num and other.came_with_num and not last.came_with_num
-        if gid != owner and other.state == State.SERVING and not given_up:
+        given_up = other.num == newest.num and other.came_with_num and not newest.came_with_num
+        if gid != holder and other.state == State.SERVING and not given_up:
             raise Refused(
-                f"groups {min(gid, owner)} and {max(gid, owner)} both have shard {shard}, since the changes "
-                f"{other.num} and {last.num}: stop the one whose keys are wrong, and name it with --lost GID"
+                f"groups {min(gid, holder)} and {max(gid, holder)} both have shard {shard}, since the changes "
+                f"{other.num} and {newest.num}: stop the one whose keys are wrong, and name it with --lost GID"
             )
-    if last.state == State.SERVING or last.gid == NOBODY:
-        return owner
-    if last.gid not in asked:
-        return None
+    return holder
+
+
+def _may_have_arrived(
+    source: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]
+) -> bool:
+    """Return whether the target may have served a shard whose newest known copy is frozen at `source`."""
+    frozen = records[source]
+    if frozen.gid not in asked:
+        return True
     # A target is probed before the freeze. If it knows nothing of that, it has lost what it had.
-    target = records.get(last.gid or NOBODY)
-    if target is None or target.num < last.num:
-        return None
-    if target.num == last.num:
-        return owner
-    # The target has seen later changes, so it may have served the shard and passed it on.
-    if any(other.gid is not None and other.brought_by >= last.num for gid, other in records.items() if gid != owner):
-        return None
-    passed_on = any(
-        other.num > last.num and other.gid is not None and other.gid not in asked for other in records.values()
-    )
-    return None if lost or passed_on else owner
+    target = records.get(frozen.gid or NOBODY)
+    if target is None or target.num < frozen.num:
+        return True
+    if target.num == frozen.num:
+        return False  # if it served the shard, its copy would be the newest
+    # The target has seen later changes, so it may have served the shard and passed it on. Look for traces of that.
+    senders = {gid: record for gid, record in records.items() if gid != source and record.gid is not None}
+    sent_newer_copy = any(record.brought_by >= frozen.num for record in senders.values())
+    sent_to_unasked = any(record.num > frozen.num and record.gid not in asked for record in senders.values())
+    return sent_newer_copy or sent_to_unasked or bool(lost)  # the only trace may be at a lost group
 
 
 # --- the rebuild -----------------------------------------------------------------------------------------------------
@@ -261,33 +290,44 @@ class Rebuild:
             if await controller.pending_rebuild_or_restore() == "restore":
                 raise Refused(PENDING_WORK_TEXT["restore"])
             self._require_rebuild_allowed(current)
-            await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
-            first = await self._survey(0)
-            if self._highest > self._level.committed():
-                await raise_cluster(self._level, [], self._highest)
-            epoch = _epoch_after(
-                [controller.repairs().epoch, *(held.epoch for held in first.answers.values())], now_ms, request
-            )
-            await controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
-            answers, decision = await self._survey(epoch)
-            # The surveys may have waited long, and may have found the addresses of a lost group.
-            await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
-        lost = self._lost if decision.orphans else frozenset()
+            survey = await self._survey_in_new_epoch(request, now_ms)
+        return await self._put_in_force(survey, current, request)
+
+    async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _Survey:
+        """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
+        await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
+        trial = await self._survey(0)
+        if self._highest > self._level.committed():
+            await raise_cluster(self._level, [], self._highest)
+        seen_epochs = [self._controller.repairs().epoch, *(held.epoch for held in trial.answers.values())]
+        epoch = _epoch_after(seen_epochs, now_ms, request)
+        await self._controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
+        survey = await self._survey(epoch)
+        # The surveys may have waited long, and may have found the addresses of a lost group.
+        await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
+        return survey
+
+    async def _put_in_force(self, survey: _Survey, current: ShardConfig, request: bytes) -> int:
+        """Store the addresses, cleanup tasks and configuration that follow from the survey. Return the new number."""
+        controller = self._controller
+        answers, decision = survey
+        # Lost groups stay members only if a shard is missing. Otherwise nothing is to be recovered, and they are retired.
+        left_out = self._lost if decision.orphans else frozenset()
         # A recovery looks among the members for frozen copies of the shards that it brings back.
         orphans = set(decision.orphans)
         holders = {
             gid for gid, held in answers.items() for shard in held.shards.keys() & orphans if _has_copy(held, shard)
         }
-        members = sorted({*decision.owners, *lost, *holders} - {NOBODY})
+        members = sorted({*decision.owners, *left_out, *holders} - {NOBODY})
         await in_batches(list(self._groups().items()), lambda known: self._report(*known))
         names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(record.num for held in answers.values() for record in held.shards.values())])
         config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(peers) for gid, peers in names.items()})
         repair = Repair(
-            REBUILD, current.num, config.num, tuple(sorted(lost)), self._description(answers, members, decision)
+            REBUILD, current.num, config.num, tuple(sorted(left_out)), self._description(answers, members, decision)
         )
         await controller.cleaner.change_tasks(lambda tasks: frozenset(decision.tasks))
-        retired = self._retired | (self._lost - lost)
+        retired = self._retired | (self._lost - left_out)
         await controller.change_repairs(lambda repairs: repairs._replace(retired=retired))
         return await controller.repair(repair, config, request)
 
@@ -341,18 +381,17 @@ class Rebuild:
         answers: dict[int, Holdings] = {}
         until = trio.current_time() + HEAR_S
         while True:
-            new = {gid: at for gid, at in self._groups().items() if gid not in answers and gid not in self._lost}
-            answers |= await self._ask(new, epoch)
+            unasked = {gid: at for gid, at in self._groups().items() if gid not in answers and gid not in self._lost}
+            answers |= await self._ask(unasked, epoch)
             if self._groups().keys() - answers.keys() - self._lost:
-                continue
+                continue  # another group has called meanwhile, and may have a later copy
             try:
                 return _Survey(answers, decide(self._controller.shards, answers, self._lost, self._retired))
             except OwnerUnknown as unclear:
-                hints = unclear.hints
-                self._hinted |= {
-                    gid: {peer_name(gid, n): address for n, address in enumerate(at)} for gid, at in hints.items()
-                }
-                if not hints and trio.current_time() >= until:
+                for gid, addresses in unclear.hints.items():
+                    self._hinted[gid] = {peer_name(gid, n): address for n, address in enumerate(addresses)}
+                # Without a hint, the owner can only become known if one of its peers calls the controllers.
+                if not unclear.hints and trio.current_time() >= until:
                     raise
                 await trio.sleep(0.1)
 

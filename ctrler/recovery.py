@@ -24,6 +24,7 @@ from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
 from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, require_repair_level
+from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.upgrade import raise_group
@@ -76,23 +77,29 @@ async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
     """
     if not (requests := controller.repairs().asked):
         return []
-    state, recoveries = (
-        await controller.read_state(),
-        [],
-    )  # read first, so that a change which ends now shows in its outcome
+    state = await controller.read_state()  # read first, so that a change which ends now shows in its outcome
+    recoveries = []
     for asked in requests:
-        num = state.running.config.num if state.running and state.running.request == asked.id else 0
         outcome = await controller.records.outcome_of(asked.id)
+        repairs = controller.repairs()
         done = state.members.isdisjoint(asked.lost)
-        made = {
-            repair.num
-            for repair in controller.repairs().made
-            if repair.kind == RECOVERY and {*repair.lost} & {*asked.lost}
-        }
-        overtaken = not num and made and (done or (state.running and state.running.config.num in made))
-        if not (outcome.cancelled if outcome else overtaken):
-            recoveries.append(RecordedRecovery(asked, outcome.num if outcome else num, done))
+        if outcome is not None:
+            if not outcome.cancelled:
+                recoveries.append(RecordedRecovery(asked, outcome.num, done))
+        elif state.running is not None and state.running.request == asked.id:
+            recoveries.append(RecordedRecovery(asked, state.running.config.num, done))
+        elif not _is_overtaken(asked, state, repairs):
+            recoveries.append(RecordedRecovery(asked, 0, done))
     return recoveries
+
+
+def _is_overtaken(unposted: RecoveryRequest, state: ConfigState, repairs: Repairs) -> bool:
+    """Return whether another recovery of this request's groups runs, or has already removed them."""
+    lost = set(unposted.lost)
+    other_nums = {repair.num for repair in repairs.made if repair.kind == RECOVERY and not lost.isdisjoint(repair.lost)}
+    if state.running is not None and state.running.config.num in other_nums:
+        return True
+    return bool(other_nums) and state.members.isdisjoint(lost)
 
 
 async def retire(
@@ -116,13 +123,15 @@ async def retire(
         raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
     require_all_left_out(gids, current, controller.repairs())
     if level < features.RECORDED_REQUESTS:
-        asked = None
+        asked = None  # the programs of a lower level could not decode a record with requests
     if asked is not None:
         await controller.records.replay(asked.id)  # raises if it was cancelled
     cancelled = set(controller.repairs().asked) - {recovery.asked for recovery in await recorded_recoveries(controller)}
 
     def add(repairs: Repairs) -> Repairs:
         if asked is not None:
+            # The first request for a group wins. That is checked within the conditional write, so that two operators cannot
+            # both pass. A cancelled request blocks no other, and a rerun is not stored twice.
             kept = tuple(stored for stored in repairs.asked if stored not in cancelled)
             first = next((stored for stored in kept if set(stored.lost) & set(gids)), None)
             if first is not None and not first.same(asked):
@@ -149,13 +158,9 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         return done
     lost = sorted(current.groups.keys() & order.lost)
     if not lost:
-        return current.num
+        return current.num  # the groups are no longer members, so they own no shard
     async with controller.records.recording_refusal(request):
-        for other in await recorded_recoveries(controller):
-            if other.asked.id != request and set(other.asked.lost) & set(
-                lost
-            ):  # this request was not stored: it is from an earlier release
-                raise OtherRecovery(other.asked)
+        await _require_no_other_recovery(controller, lost, request)
         config = _config_after_recovery(current, lost, order, controller.repairs())
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
         text = f"recovery of {listed('group', lost)}" + (f": {order.text}" if order.text else "")
@@ -168,13 +173,26 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
             for gid, addresses in joining.items():
                 await controller.directory.store_join_addresses(gid, tuple(addresses.values()))
             for group in await controller.directory.groups(config):
-                if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
+                gains_shards = any(
+                    old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)
+                )
+                if gains_shards:
                     await _prepare(controller, group, order, config.num, level)
             posted = await controller.post_repair(repair, config, request, copied)
     num = await controller.finish_repair(posted)
-    if not controller.repairs().left_out.isdisjoint(lost):
+    if not controller.repairs().left_out.isdisjoint(lost):  # the rebuild has kept frozen copies for this recovery
         await _delete_frozen(controller, config, copied)
     return num
+
+
+async def _require_no_other_recovery(controller: Controller, lost: Collection[int], request: bytes) -> None:
+    """Raise `OtherRecovery` if a request other than `request` is stored for one of the `lost` groups.
+
+    Usually `retire` has refused such a conflict already. But a command of an earlier release sends it no request.
+    """
+    for other in await recorded_recoveries(controller):
+        if other.asked.id != request and not set(other.asked.lost).isdisjoint(lost):
+            raise OtherRecovery(other.asked)
 
 
 async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
@@ -209,20 +227,40 @@ def _config_after_recovery(
         raise Refused("a recovery takes shards from retired groups, and gives them to others")
     groups = {gid: names for gid, names in current.groups.items() if gid not in lost}
     groups |= {gid: tuple(addresses) for gid, addresses in order.new_groups.items() if gid not in groups}
-    counts = {gid: current.shards.count(gid) for gid in sorted(order.new_groups or groups.keys() - repairs.lost)}
-    if not counts:
+    eligible = sorted(order.new_groups or groups.keys() - repairs.lost)
+    if not eligible:
         raise Refused("no group is left to take the shards: name a new one with --to GID")
-    owners = list(current.shards)
-    for shard in (shard for shard, gid in enumerate(current.shards) if gid in lost):
-        owners[shard] = order.held.get(shard) or min(counts, key=counts.__getitem__)
-        if shard not in order.held:
-            counts[owners[shard]] += 1
-    # The keys' new versions are derived from this number, so it must be above every number that the lost groups have seen.
-    unseen = order.highest > current.num or any(repair.kind == REBUILD and repair.lost for repair in repairs.made)
+    owners = _owners_after_recovery(current, lost, order, eligible)
     try:
-        return ShardConfig(max(current.num + 1, order.highest + GAP if unseen else 0), tuple(owners), groups)
+        return ShardConfig(_num_after_recovery(current, order, repairs), owners, groups)
     except ValueError as error:
         raise Refused(str(error)) from error
+
+
+def _owners_after_recovery(
+    current: ShardConfig, lost: Collection[int], order: RecoveryOrder, eligible: list[int]
+) -> tuple[int, ...]:
+    """Give each lost shard to the group that holds its latest copy, or else to the eligible one with the fewest shards."""
+    shard_counts = {gid: current.shards.count(gid) for gid in eligible}
+    owners = list(current.shards)
+    for shard, gid in enumerate(current.shards):
+        if gid not in lost:
+            continue
+        if shard in order.held:
+            owners[shard] = order.held[shard]
+        else:
+            owners[shard] = min(shard_counts, key=shard_counts.__getitem__)
+            shard_counts[owners[shard]] += 1
+    return tuple(owners)
+
+
+def _num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Repairs) -> int:
+    """Choose a number above all that the lost groups have seen, because the keys' new versions are derived from it."""
+    rebuilt_without_groups = any(repair.kind == REBUILD and repair.lost for repair in repairs.made)
+    may_have_missed_changes = order.highest > current.num or rebuilt_without_groups
+    if may_have_missed_changes:
+        return max(current.num + 1, order.highest + GAP)
+    return current.num + 1
 
 
 async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, num: int, level: int) -> None:
@@ -236,22 +274,28 @@ async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrd
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
         await raise_group(group, level, GROUP_S)
-        if not held:
-            return
-        await controller.cleaner.change_tasks(
-            lambda tasks: frozenset(t for t in tasks if t.gid != group.gid or t.shard not in held)
-        )
-        records = (await holdings(group)).shards
-        for shard in sorted(held):
-            record = records.get(shard)
-            if record is None or record.state not in (State.FROZEN, State.SERVING):
-                raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
-            await skip_versions(group, shard, num)
-            body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=GROUP_S)
-            if (reply := decode_reply(body, 0)).code is not Code.OK:
-                raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")
+        if held:
+            await _serve_again(controller, group, held, num)
     except Unavailable as silence:
         raise Refused(f"group {group.gid} is to take shards, and does not answer: {silence}") from silence
+
+
+async def _serve_again(controller: Controller, group: ShardGroup, shards: Collection[int], num: int) -> None:
+    """Make `group` serve the copies that it still has of these shards. Raises `Refused` or `Unavailable`."""
+    # The cleanup must not delete these copies any more.
+    await controller.cleaner.change_tasks(
+        lambda tasks: frozenset(task for task in tasks if task.gid != group.gid or task.shard not in shards)
+    )
+    records = (await holdings(group)).shards
+    for shard in sorted(shards):
+        record = records.get(shard)
+        # Since the operator's program looked, the cleanup may have deleted the copy, or an earlier try may have kept it.
+        if record is None or record.state not in (State.FROZEN, State.SERVING):
+            raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
+        await skip_versions(group, shard, num)  # the lost group may have used the next versions for other values
+        body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=GROUP_S)
+        if (reply := decode_reply(body, 0)).code is not Code.OK:
+            raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")
 
 
 async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]:
@@ -268,7 +312,8 @@ async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]
             isinstance(decoded, InstallChunk | Install)
             and change is not None
             and controller.repairs().of(change.config.num) is not None
-            and (decoded.num, decoded.shard in change.installs) == (change.config.num, True)
+            and decoded.num == change.config.num
+            and decoded.shard in change.installs
             and change.config.shards[decoded.shard] == gid
             and not change.cancelled
         ):

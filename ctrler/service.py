@@ -246,6 +246,7 @@ class ControllerService:
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
             call.read(self.group, self._tokens, call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and (self._state_is_current or self._is_retired(request.gid)):
+            # As frequent as the tokens. A retirement is never undone, so even a stale peer may report it.
             call.read(self.group, partial(self._standing, request), call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
             # Every peer asks the followers, too. Calling `Node.leader` would wake the idle group each time.
@@ -253,6 +254,7 @@ class ControllerService:
         elif self._tasks is None or not self.group.is_leader():
             call.reply(self._not_leader(self.group.leader()))
         elif sender.role < Role.ADMIN and self._serving[sender.token] >= SERVING_MAX:
+            # Each request costs a task, so one token must not start them without limit.
             call.reply(error(Code.LATER))
         else:
             self._serving[sender.token] += 1
@@ -324,16 +326,28 @@ class ControllerService:
         """
         gid = request.gid
         if request.addresses is not None:
-            known = [*self._used_groups.get(gid, {}).items(), *request.addresses.items()]
-            self._used_groups[gid] = dict(known[-MAX_SERVERS:]) if len(dict(known)) > MAX_SERVERS else dict(known)
+            self._note_used_group(gid, request.addresses)
         try:
-            current, tokens = (_record(self.machine, view, key) for key in (CURRENT, TOKENS))
-            repairs, num = self._repairs(view), 0 if current is None else unpack_config(current).num
+            current = _record(self.machine, view, CURRENT)
+            tokens = _record(self.machine, view, TOKENS)
+            repairs = self._repairs(view)
+            num = 0 if current is None else unpack_config(current).num
             grants = None if tokens is None else [list(grant) for grant in unpack_grants(tokens)]
         except CodecError as problem:
             return error(Code.REFUSED, str(problem))
-        digest = [digest_of(self._replica.controllers())] if self._replica and self._replica.hears_all() else []
-        return [int(Code.OK), repairs.epoch if num else 0, num, gid in repairs.retired, grants, *digest]
+        epoch = repairs.epoch if num else 0  # clients prefer the highest epoch, so show it only with a configuration
+        reply = [int(Code.OK), epoch, num, gid in repairs.retired, grants]
+        if self._replica and self._replica.hears_all():
+            # No rebuilt controller can then be at these addresses. A peer that knows just these need ask only the leader.
+            reply.append(digest_of(self._replica.controllers()))
+        return reply
+
+    def _note_used_group(self, gid: int, addresses: dict[str, str]) -> None:
+        """Remember where peers of a group that has held shards listen. Keep at most `MAX_SERVERS`, the latest."""
+        known = [*self._used_groups.get(gid, {}).items(), *addresses.items()]
+        if len(dict(known)) > MAX_SERVERS:
+            known = known[-MAX_SERVERS:]
+        self._used_groups[gid] = dict(known)
 
     def _enqueue(self, request: ChangeRequest, call: Call) -> None:
         """Queue a `request` for a change of the configuration, such as a join. The client's `call` gets its reply when
@@ -459,10 +473,8 @@ class ControllerService:
         configuration. It has the groups' addresses, and any unfinished work such as the restore of a backup.
         `shardkv.ctrler.api.Overview` describes the fields."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
-        pending, without_identity = (
-            await self.controller.pending_rebuild_or_restore(),
-            await self.controller.directory.groups_without_identity(),
-        )
+        pending = await self.controller.pending_rebuild_or_restore()
+        without_identity = await self.controller.directory.groups_without_identity()
         source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if pending else ""
         peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
         if not state.current.num and not peers:
@@ -577,7 +589,7 @@ class ControllerService:
         comes from a bug is logged, and fails only this work. If it ended the peer, a stored change that triggers the bug
         would end each controller that takes it up.
         """
-        replies: list[list[Any]] = []
+        replies: list[list[Any]] = []  # an exception group can run several handlers; the first reply counts
         bug = ""
         try:
             replies.append(await work())
@@ -588,12 +600,20 @@ class ControllerService:
         except* NoKey:
             replies.append(error(Code.NO_KEY))
         except* (KvError, UnexpectedReply) as others:
+            # The work may be partly done, and a repeat continues it.
             replies.append(error(Code.MAYBE, str(leaves(others)[0])))
         except* Exception as bugs:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-            bug = contain(bugs, what, self._log) if isinstance(what, str) else ""
-            replies.insert(0, what.failure(bugs) if isinstance(what, Call) else error(Code.MAYBE, bug))
-        if isinstance(what, str):
-            self._bugs = {name: why for name, why in (self._bugs | {what: bug}).items() if why}
+            # A bug goes first, so that no expected error hides it.
+            if isinstance(what, str):
+                bug = contain(bugs, what, self._log)
+                replies.insert(0, error(Code.MAYBE, bug))
+            else:
+                replies.insert(0, what.failure(bugs))
+        if isinstance(what, str):  # `broken` reports a job until it has run without a bug
+            if bug:
+                self._bugs[what] = bug
+            else:
+                self._bugs.pop(what, None)
         return replies[0]
 
     # --- the work of the leader --------------------------------------------------------------------------------------

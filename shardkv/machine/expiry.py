@@ -62,9 +62,9 @@ def first_expiries(txn: ReadTxn, starts: Starts) -> Iterator[tuple[bytes, int]]:
 
 
 def _first_between(txn: ReadTxn, start: bytes | None, stop: bytes | None) -> Iterator[tuple[bytes, int]]:
-    while start is not None and (found := next(iter(txn.scan(EXPIRY, start, stop)), None)) is not None:
-        scope = found[0][:SCOPE_BYTES]
-        yield scope, int.from_bytes(found[0][SCOPE_BYTES : SCOPE_BYTES + 8], "big")
+    while start is not None and (row := next(iter(txn.scan(EXPIRY, start, stop)), None)) is not None:
+        scope = row[0][:SCOPE_BYTES]
+        yield scope, int.from_bytes(row[0][SCOPE_BYTES : SCOPE_BYTES + 8], "big")
         start = prefix_stop(scope)
 
 
@@ -90,8 +90,8 @@ def _in_turn(txn: ReadTxn, shards: list[Contents], starts: Starts) -> Iterator[t
     scans = deque((contents, _expired(txn, contents, starts)) for contents in shards)
     while scans:
         contents, scan = scans.popleft()
-        if (found := next(scan, None)) is not None:
-            yield contents, found[0]
+        if (row := next(scan, None)) is not None:
+            yield contents, row[0]
             scans.append((contents, scan))
 
 

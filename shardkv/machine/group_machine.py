@@ -156,11 +156,12 @@ class GroupMachine(VersionedMachine):
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
         """See `VersionedMachine`, and `shardkv.replies.Holdings`."""
-        records = {shard: one for shard in recorded(txn) if (one := self.record(txn, shard)).num}
-        by_age = sorted(records.values(), key=lambda one: one.num)
-        addresses = {one.gid: list(one.addresses) for one in by_age if one.gid}
+        records = {shard: record for shard in recorded(txn) if (record := self.record(txn, shard)).num}
+        by_age = sorted(records.values(), key=lambda record: record.num)
+        addresses = {record.gid: list(record.addresses) for record in by_age if record.gid}
         rows = [
-            [shard, int(one.state), one.num, brought_by(one), one.gid, one.changes] for shard, one in records.items()
+            [shard, int(record.state), record.num, brought_by(record), record.gid, record.changes]
+            for shard, record in records.items()
         ]
         return [int(Code.OK), stored_epoch(txn), dumps(rows), [list(item) for item in sorted(addresses.items())]]
 
@@ -186,15 +187,20 @@ class GroupMachine(VersionedMachine):
         if refusal := _refusal(action, event.name.lower(), shard, command.num, record):
             return refusal
         match action:
+            # These actions replace the record, whichever command has led to them.
             case Action.STAGE | Action.INSTALL_ANEW:
                 self._ensure_format(txn)
                 record = self._stage_anew(txn, shard, record, incarnation_of(command.num), command.num)
             case Action.DELETE:
+                # Only a revoke gets here for a served shard. It is meant for the target's copy, but a source that was told
+                # to keep the shard serves it under the same number.
                 if record.state is State.SERVING and brought_by(record) != command.num:
                     return error(Code.REFUSED, f"shard {shard} is served, and did not come with change {command.num}")
                 self._ensure_format(txn)
                 if record.state not in (State.ABSENT, State.DELETED):
                     self._retire(txn, shard, record)
+                # Even an absent shard gets this record, so that a late INSTALL of the change is refused. The addresses stay,
+                # to tell clients where the shard went.
                 gone = ShardRecord(State.DELETED, command.num, record.incarnation)
                 self.put_record(txn, shard, gone._replace(gid=record.gid, addresses=record.addresses))
         match command:
@@ -208,11 +214,9 @@ class GroupMachine(VersionedMachine):
                 self.notes.begin(shard, scope_of(shard, record), at.position.index, at.time_ms)
                 return [int(Code.OK), record.rows, record.size]
             case Install():
-                return (
-                    [int(Code.OK)]
-                    if action is Action.AGAIN
-                    else self._install(txn, shard, record, command.summary, at.time_ms)
-                )
+                if action is Action.AGAIN:
+                    return [int(Code.OK)]  # clients may have written since, so the summary need not match any more
+                return self._install(txn, shard, record, command.summary, at.time_ms)
             case DeleteShard() | Revoke():
                 return [int(Code.OK)]
             case Keep():
@@ -423,21 +427,24 @@ def stored_epoch(txn: ReadTxn) -> int:
 def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
     """What the shard contains, or its unfinished copy."""
     scope = scope_of(shard, record)
-    found = sessions.counters(txn, scope)
+    counters = sessions.counters(txn, scope)
+    # Sessions follow the rows in a copy, so a row is last only if there is no session.
     if record.state is State.STAGING:
         last = record.position
+    elif counters.sessions and (client := sessions.last_session(txn, scope)) is not None:
+        last = SESSION + client
+    elif record.rows and (key := versioned.last_key(txn, scope)) is not None:
+        last = ROW + key
     else:
-        client = sessions.last_session(txn, scope) if found.sessions else None
-        key = versioned.last_key(txn, scope) if client is None and record.rows else None
-        last = SESSION + client if client is not None else b"" if key is None else ROW + key
+        last = b""
     return Summary(
         record.rows,
         record.size,
         record.digest,
-        found.sessions,
-        found.digest,
-        found.tick,
-        found.horizon,
+        counters.sessions,
+        counters.digest,
+        counters.tick,
+        counters.horizon,
         record.changes,
         record.removed,
         record.time_ms,

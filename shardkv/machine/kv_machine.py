@@ -115,14 +115,16 @@ def _not_sharded() -> list[Any]:
 def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
     """Why a level does not have this command; "" if it has. "Unknown command" is what the programs of that level reply."""
     if isinstance(command, CodecError):
-        return ""
+        return ""  # `apply` refuses it at every level
     kind = COMMANDS[type(command)]
+    # The controllers may wrap a command in an epoch and an identity. An older program fails at the wrapper's tag.
     if level < features.REPAIRS and kind.sender is _CONTROLLERS and split_epoch(data)[0]:
         return f"unknown command {int(Tag.IN_EPOCH)}"
     if level < features.IDENTITIES and kind.sender is _CONTROLLERS and meant_for(data):
         return f"unknown command {int(Tag.FOR_GROUP)}"
     if level < kind.since:
         return f"unknown command {int(kind.code)}"
+    # Every level has transactions, but some kinds of steps came later.
     if type(command) is Transact and level < level_of(command):
         return f"level {level} does not have this step: run `shardkv upgrade`"
     return ""
@@ -226,15 +228,17 @@ class VersionedMachine:
         """See `StateMachine.apply`. The reply is encoded."""
         last = self._last
         _, found, shard = last if last[0] is command else self._decode(txn, command)
+        # Peers with an older program refuse a command above the entry's level, and all peers must reach the same state.
         if at.level < LEVEL and (why := _too_new(command, found, at.level)):
             return dumps(error(Code.BAD_REQUEST, why))
-        if self.notes.shards:
+        if self.notes.shards:  # a live copy runs, and marks each change with its entry
             self.notes.enter(at.position.index, at.time_ms)
         work = versioned.APPLY.get(type(found))
         if work is None:
             return self._apply_other(txn, command, found, at)
         contents = self._changing.get(shard)
         if contents is None:
+            # Only the shard's first command since `settle` reads its record.
             begun = self._begin(txn, shard)
             if isinstance(begun, ShardRecord):
                 return dumps(wrong_group(begun))
@@ -243,55 +247,58 @@ class VersionedMachine:
         reply = work(txn, contents, found, at.time_ms + contents.ahead_ms)
         if self.watchers is not None and self.watchers.waiting and contents.changes != before:
             self._tell(shard, contents, contents.changes - before)
+        # Bring the alarm forward if a new row expires before it. The alarm is in the group's time, not in the shard's.
         if contents.next_expiry_ms - contents.ahead_ms < self._next_expiry_ms:
             self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
-        if tick is not None:
+        if tick is not None:  # the command came in a session
             reply.append(tick)
         if type(found) is not Transact:
-            return dumps_numbers(reply)
-        if contents.expiring:
+            return dumps_numbers(reply)  # a put or a delete sets no ttl, and replies only with numbers
+        if contents.expiring:  # the leader must propose enough EXPIREs to keep up with these rows
             self._debt.add(contents.expiring, at.position.term)
             contents.expiring = 0
+        # Sessions store the reply, so it must have the format of the entry's level.
         return dumps(reasons.in_words(reply) if at.level < features.NUMBERED_REASONS else reply)
 
-    def _apply_other(self, txn: WriteTxn, command: bytes, found: Command | CodecError, at: AppliedAt) -> bytes:
+    def _apply_other(self, txn: WriteTxn, command: bytes, decoded: Command | CodecError, at: AppliedAt) -> bytes:
         """Apply bytes that are not a command on keys."""
-        if isinstance(found, CodecError):
-            return dumps(bad_request(found))
-        assert not isinstance(found, KeyCommand), "those are in `versioned.APPLY`"
+        if isinstance(decoded, CodecError):
+            return dumps(bad_request(decoded))
+        assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY`"
         if (identity := meant_for(command)) and identity != self.identity(txn):
             return dumps(another_group())
         epoch = split_epoch(command)[0]
-        if (epoch or isinstance(found, Control)) and not self.enter_epoch(txn, epoch):
+        if (epoch or isinstance(decoded, Control)) and not self.enter_epoch(txn, epoch):
             return dumps(error(Code.REFUSED, REBUILT))
-        if isinstance(found, ListShards):
+        if isinstance(decoded, ListShards):
             return dumps(self.list_shards(txn))
-        if isinstance(found, Identify):
-            return dumps(self.identify(txn, found))
-        return self._apply_own(txn, found, at)
+        if isinstance(decoded, Identify):
+            return dumps(self.identify(txn, decoded))
+        return self._apply_own(txn, decoded, at)
 
-    def _apply_own(self, txn: WriteTxn, found: Control | Expire | RaiseFloor, at: AppliedAt) -> bytes:
+    def _apply_own(self, txn: WriteTxn, command: Control | Expire | RaiseFloor, at: AppliedAt) -> bytes:
         """Apply a command that no client sends."""
-        if isinstance(found, Handover) and found.level != at.level:
-            why = (
-                f"this group is at level {at.level} and the move at level {found.level}: no shard moves between levels"
-            )
+        if isinstance(command, Handover) and command.level != at.level:
+            # An upgrade may have missed this group. After this reply, the controller raises its level and tries again.
+            why = f"this group is at level {at.level} and the move at level {command.level}: no shard moves between levels"
             return dumps(error(Code.BAD_REQUEST, why))
-        if isinstance(found, RaiseFloor):
-            self._raise_floor(txn, *found)
+        if isinstance(command, RaiseFloor):
+            self._raise_floor(txn, *command)
             return dumps([int(Code.OK)])
-        self._alarm_view = None
-        if isinstance(found, Expire):
+        self._alarm_view = None  # the remaining commands can change which key expires next, so `alarm` must look again
+        if isinstance(command, Expire):
             more = self._debt.has_backlog = self._expire(txn, at)
             self._expire_after_ms = 0 if more else at.time_ms + EXPIRE_EVERY_MS
-            if more:
-                self._alarm_view, self._next_expiry_ms = txn, 0
+            if more:  # the next EXPIRE is due at once, which `alarm` need not scan for
+                self._alarm_view = txn
+                self._next_expiry_ms = 0
             return dumps([int(Code.OK), more])
-        for scope in [scope for scope in self._starts[1] if scope.startswith(u16(found.shard))]:
+        # A step of a move may replace the shard's rows, so forget where its scans for expired rows start.
+        for scope in [scope for scope in self._starts[1] if scope.startswith(u16(command.shard))]:
             del self._starts[1][scope]
-        reply = self.control(txn, found, at)
-        if self.watchers is not None:
-            self.watchers.look_again(found.shard)
+        reply = self.control(txn, command, at)
+        if self.watchers is not None:  # they must learn if the shard is no longer served here
+            self.watchers.look_again(command.shard)
         return dumps(reply)
 
     def _raise_floor(self, txn: WriteTxn, floor: int, only: int | None) -> None:
@@ -345,24 +352,31 @@ class VersionedMachine:
     def _expire(self, txn: WriteTxn, at: AppliedAt) -> bool:
         """Let keys expire whose time has come. In all shards at once, but only a limited number of rows is removed.
         True if more are left."""
-        if self._starts[0] is not txn:
+        if self._starts[0] is not txn:  # the starts of the scans hold only for the view that they were found in
             self._starts = txn, {}
         due: list[tuple[int, int, int, versioned.Contents]] = []
         for shard, due_ms, first_ms in self._expiries(txn):
             if due_ms <= at.time_ms:
                 contents = self._begin(txn, shard)
                 assert isinstance(contents, versioned.Contents)
+                # Advancing the shard's time is what expires its keys. Their rows may be removed by a later EXPIRE.
                 contents.time_ms = max(contents.time_ms, at.time_ms + contents.ahead_ms)
                 due.append((first_ms, shard, contents.changes, contents))
-        # The oldest first, because there may be more shards than one EXPIRE reaches.
-        rounds = [sorted(due)] if at.level >= features.FAIR_EXPIRY else [[one] for one in due]
-        left, more, starts = expiry.EXPIRE_ROWS, False, self._starts[1]
+        if at.level >= features.FAIR_EXPIRY:
+            # All shards take turns. The oldest is first, because there may be more shards than one EXPIRE reaches.
+            rounds = [[changing for _, _, _, changing in sorted(due)]]
+        else:
+            rounds = [[changing] for _, _, _, changing in due]  # shard by shard, as the programs of that level do
+        starts = self._starts[1]
+        rows_allowed = expiry.EXPIRE_ROWS
+        more = False
         for together in rounds:
-            removed, rest = expiry.remove_expired(txn, [one[3] for one in together], left, starts)
-            left, more = left - removed, more or rest
+            removed, has_rest = expiry.remove_expired(txn, together, rows_allowed, starts)
+            rows_allowed -= removed
+            more = more or has_rest
         for _, shard, before, changed in due:
             self._tell(shard, changed, changed.changes - before)
-        if not more and len(starts) > expiry.STARTS_MAX:
+        if not more and len(starts) > expiry.STARTS_MAX:  # each start costs a lookup in every EXPIRE
             starts.clear()
         return more
 
@@ -409,10 +423,10 @@ class VersionedMachine:
             record, hashed = self.record(txn, shard), shard + 1
             items: list[Any] = [shard, int(record.state), record.num, record.gid, list(record.addresses)]
             if record.state in _DESCRIBED:
-                found = sessions.counters(txn, scope_of(shard, record))
+                counters = sessions.counters(txn, scope_of(shard, record))
                 items += [record.rows, record.size, record.digest, record.changes, record.removed]
                 items += [record.time_ms, record.ahead_ms]
-                items += [found.tick, found.horizon, found.sessions, found.digest]
+                items += [counters.tick, counters.horizon, counters.sessions, counters.digest]
                 items += [record.floor] if record.floor else []
             digest.update(dumps(items))
         return digest.digest()
@@ -426,7 +440,7 @@ class VersionedMachine:
         All but READ_SHARD, STATUS and IDENTITY need the latest view of the leader. These work in any view of any peer.
         """
         try:
-            if method == _GET:
+            if method == _GET:  # the most frequent read skips the slow lookups of enum members below
                 return self.get(txn, args[0], now_ms)
             match method:
                 case Method.GET_MANY:
@@ -490,16 +504,16 @@ class VersionedMachine:
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
-        if after is None:
+        if after is None:  # a new watch only asks for the position at which to begin
             return [int(Code.OK), record.changes, []]
         recent = self._recent.get(shard)
         if recent is None or recent.scope != scope:
-            recent = RecentKeys(scope, record.changes)
-        found = recent.between(after, record.changes)
-        if found is None:
+            recent = RecentKeys(scope, record.changes)  # this peer has seen no change of this incarnation
+        changed_keys = recent.between(after, record.changes)
+        if changed_keys is None:  # not all of them are remembered, so the client must read its keys again
             return error(Code.BEHIND, record.changes)
         latest: dict[bytes, int] = {}
-        for number, key in found:
+        for number, key in changed_keys:
             if watch.covers(key):
                 latest.pop(key, None)  # the dict is in the order of the last changes
                 latest[key] = number
@@ -510,7 +524,11 @@ class VersionedMachine:
             rows.append([key, None, 0] if row is None else [key, row.value, row.version])
             size += len(key) + (0 if row is None else len(row.value))
             if size > MAX_PAGE_BYTES or len(rows) == MAX_PAGE_ROWS:
-                return [int(Code.OK), number, rows]
+                return [
+                    int(Code.OK),
+                    number,
+                    rows,
+                ]  # by that order, all keys that did not fit have changed after `number`
         return [int(Code.OK), record.changes, rows]
 
     def changes(
@@ -565,8 +583,8 @@ class VersionedMachine:
             record = self.record(txn, shard)
             # Each peer removes the rows of a dead incarnation in its own time, so they are not counted.
             live = record.state in _DESCRIBED
-            found = sessions.counters(txn, scope_of(shard, record)) if live else sessions.Counters()
-            has = (record.rows, record.size, found.sessions, found.tick)
+            counters = sessions.counters(txn, scope_of(shard, record)) if live else sessions.Counters()
+            has = (record.rows, record.size, counters.sessions, counters.tick)
             table.append(ShardStatus(shard, record.state.name.lower(), record.num, record.gid, *has))
         return table
 

@@ -49,16 +49,16 @@ class _Patches(NamedTuple):
 
 def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, max_bytes: int) -> _Patches:
     """At least one patch, if there is any."""
-    found: list[tuple[bytes, bytes]] = []
+    patches: list[tuple[bytes, bytes]] = []
     room = max_bytes
     for key, changed, old_bytes in notes.after(mark, position[1:]) if position else []:
         payload = txn.get(ROWS, notes.scope + key) or b""
         room -= len(key) + max(len(payload), old_bytes) + ENTRY_OVERHEAD_BYTES  # the target must hash the old row
-        if (room < 0 and found) or len(found) == MAX_COPY_ROWS:
-            return _Patches(encode_entries(sorted(found)), mark, False)
-        found.append((ROW + key, payload))
+        if (room < 0 and patches) or len(patches) == MAX_COPY_ROWS:
+            return _Patches(encode_entries(sorted(patches)), mark, False)
+        patches.append((ROW + key, payload))
         mark = changed
-    return _Patches(encode_entries(sorted(found)), notes.until, True)
+    return _Patches(encode_entries(sorted(patches)), notes.until, True)
 
 
 def live_reply(
@@ -68,24 +68,31 @@ def live_reply(
     `rows_first` says what the page gets if its patches and rows are too large together."""
     position, mark = split_position(after)
     if notes is None or (position and not notes.since <= mark <= notes.until):
-        return error(Code.BEHIND, 0)
+        return error(Code.BEHIND, 0)  # this peer cannot tell which copied keys have changed, so the copy starts again
     key = last_key(txn, notes.scope)
     end = b"" if key is None else ROW + key
-    room = max_bytes // 2 if position < end else max_bytes
-    patches = _read_patches(txn, notes, position, mark, room)
+    # While rows are left, they get at least half of the page, so that patches cannot starve them.
+    patch_bytes = max_bytes // 2 if position < end else max_bytes
+    patches = _read_patches(txn, notes, position, mark, patch_bytes)
+    row_bytes = max(max_bytes // 2, max_bytes - len(patches.entries))
+    # Sessions have no patches, so they are sent only when nothing can change any more.
     is_final = frozen_end is not None and patches.complete
-    room = max(max_bytes // 2, max_bytes - len(patches.entries))
-    page = read_page(txn, notes.scope, position, room, with_sessions=is_final)
+    page = read_page(txn, notes.scope, position, row_bytes, with_sessions=is_final)
+    # Each part takes its first entry however large it is, so the two may not fit into one command. They then take turns,
+    # except in a frozen shard, which gets no new patches.
     if len(patches.entries) + len(page.entries) > MAX_ENTRIES_BYTES:
         if rows_first and frozen_end is None:
             patches = _Patches(b"", mark, False)
         else:
             page = Page(b"", b"")
-    position, notes.sent = page.last or position, patches.mark
+    position = page.last or position
+    notes.sent = patches.mark
     if is_final and frozen_end is not None:
-        reached, more = min(position, frozen_end), position < frozen_end  # the last copied keys may be gone
+        reached = min(position, frozen_end)  # the last copied keys may be gone
+        more = position < frozen_end
     else:
-        reached, more = live_position(position, patches.mark), position < end or not patches.complete
+        reached = live_position(position, patches.mark)
+        more = position < end or not patches.complete
     return [int(Code.OK), patches.entries, page.entries, reached, more]
 
 

@@ -62,13 +62,13 @@ class ShardNotes:
     def after(self, mark: int, last_key: bytes) -> list[tuple[bytes, int, int]]:
         """The keys up to `last_key` that have changed after `mark`, the oldest change first. Each comes with its mark, and
         the size of the largest row that the target may have for it."""
-        found = []
+        newest_first = []
         for key, (changed, old_bytes) in reversed(self._keys.items()):
             if changed <= mark:
                 break
             if key <= last_key:
-                found.append((key, changed, old_bytes))
-        return found[::-1]
+                newest_first.append((key, changed, old_bytes))
+        return newest_first[::-1]
 
 
 class Notes:

@@ -136,8 +136,10 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
         check_entry(position, payload, shard, shards)
     if positions and positions[0] <= after:
         raise CodecError("the entries of a chunk do not follow its position")
-    found = [(position[1:], payload) for position, payload in zip(positions[count:], payloads[count:], strict=True)]
-    return CheckedPage(rows, found, positions[-1] if positions else b"")
+    session_entries = [
+        (position[1:], payload) for position, payload in zip(positions[count:], payloads[count:], strict=True)
+    ]
+    return CheckedPage(rows, session_entries, positions[-1] if positions else b"")
 
 
 def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
@@ -162,10 +164,10 @@ def check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> Non
     if kind == ROW and len(name) <= MAX_KEY_BYTES:
         if shard_of(name, shards) != shard or not is_row(payload, MAX_VALUE_BYTES):
             raise CodecError(f"not a row of shard {shard}: {name!r:.60}")
-    elif kind == SESSION and len(name) == 16:
+    elif kind == SESSION and len(name) == 16:  # a client's id and an operation's number: one remembered reply
         if len(payload) > MAX_ENTRIES_BYTES:
             raise CodecError(f"a reply of {len(payload)} bytes")
-    elif kind == SESSION and len(name) == 8:
+    elif kind == SESSION and len(name) == 8:  # a client's id: the session itself
         try:
             decode_session(payload)
         except BadSession as problem:

@@ -241,11 +241,11 @@ class Contents:
         if old is not None and old[0] & 0x80:
             txn.delete(EXPIRY, expiry_key(scope, key, old))
         if new[0] & 0x80:
-            found = expiry_key(scope, key, new)
-            txn.put(EXPIRY, found, b"")
+            name = expiry_key(scope, key, new)
+            txn.put(EXPIRY, name, b"")
             before = 1 + len(old) // ROW_WORK_BYTES if old is not None and old[0] & 0x80 else 0
             self.expiring += max(1 + len(new) // ROW_WORK_BYTES - before, 0)
-            self.next_expiry_ms = min(self.next_expiry_ms, int.from_bytes(found[SCOPE_BYTES : SCOPE_BYTES + 8], "big"))
+            self.next_expiry_ms = min(self.next_expiry_ms, int.from_bytes(name[SCOPE_BYTES : SCOPE_BYTES + 8], "big"))
 
     def remove(self, txn: WriteTxn, key: bytes, old: bytes) -> None:
         """Remove the row of a key."""
@@ -382,7 +382,9 @@ class _Transaction:
                     cell.expires_ms = self._expires(ttl_ms)
                 return self._write(cell, value)
             case DeleteStep():
-                version, cell.version, cell.written, cell.expires_ms = cell.version, 0, False, 0
+                version = cell.version
+                cell.version = cell.expires_ms = 0
+                cell.written = False
                 return version
             case AddStep(key, amount):
                 number = self._number(key, cell) + amount
@@ -391,6 +393,7 @@ class _Transaction:
                 self._write(cell, b"%d" % number)
                 return number
             case AppendStep(key, tail):
+                # A cell that an earlier step has deleted still has its old value.
                 return self._write_within_limit(key, cell, (cell.value if cell.version else b"") + tail)
             case ExpireStep(_, ttl_ms):
                 if cell.version:
@@ -399,6 +402,7 @@ class _Transaction:
             case ExpireIfStep():
                 return self._expire_if(step, cell)
             case ExpiryStep():
+                # Clients get the group's time, not the shard's. 0 stays 0: the key does not expire.
                 return cell.expires_ms and cell.expires_ms - self._contents.ahead_ms
             case Transact(checks, steps, otherwise):
                 holds = all(self.holds(check) for check in checks)
@@ -408,15 +412,20 @@ class _Transaction:
         """1 if it was done, otherwise 0."""
         if step.value is not None:
             self._write(cell, step.value)
-        new, old = self._expires(step.ttl_ms), cell.expires_ms or NEVER_MS
-        if step.at_ms is not None and abs(step.at_ms + self._contents.ahead_ms - new) <= CLOCK_GAP_MS:
-            new = step.at_ms + self._contents.ahead_ms
-        holding = IF_EXPIRING if cell.expires_ms else IF_LASTING
-        holding |= IF_LATER if new > old else IF_EARLIER if new < old else 0
-        if not cell.version or step.only & ~holding:
+        new_ms = self._expires(step.ttl_ms)
+        old_ms = cell.expires_ms or NEVER_MS
+        # `at_ms` is the same moment by the client's clock. It counts only if that clock agrees with the group's.
+        if step.at_ms is not None and abs(step.at_ms + self._contents.ahead_ms - new_ms) <= CLOCK_GAP_MS:
+            new_ms = step.at_ms + self._contents.ahead_ms
+        conditions_met = IF_EXPIRING if cell.expires_ms else IF_LASTING
+        if new_ms > old_ms:
+            conditions_met |= IF_LATER
+        elif new_ms < old_ms:
+            conditions_met |= IF_EARLIER
+        if not cell.version or step.only & ~conditions_met:
             return 0
-        cell.expires_ms = new
-        if new <= self._time_ms:
+        cell.expires_ms = new_ms
+        if new_ms <= self._time_ms:  # no row may get an expiry in the past (`expiry.Starts`)
             self._do(DeleteStep(step.key), cell)
         return 1
 
@@ -491,15 +500,16 @@ def _put_all(txn: WriteTxn, contents: Contents, steps: Sequence[Step]) -> list[i
         key, value, ttl_ms = step
         name = scope + key
         old = txn.get(ROWS, name)
+        # Only `_Transaction` keeps the table `expiry` (the top bit marks a row that expires), and reports a truncated row.
         if ttl_ms is not None or (old is not None and (len(old) < VERSION_BYTES or old[0] & 0x80)):
             return None
         work_bytes += len(value) if old is None else len(value) + len(old)
         if work_bytes > MAX_WORK_BYTES:
-            return None
+            return None  # this count includes the versions, so `_Transaction` decides with the exact one
         rows[key] = name, old, value
-    if len(rows) < len(steps):
+    if len(rows) < len(steps):  # a key comes twice
         return None
-    first = contents.next_version(0)
+    first = contents.next_version(0)  # the same for all new keys, since no step removes one
     first_head = _VERSION.pack(first)
     versions = []
     for key, (name, old, value) in rows.items():
@@ -602,6 +612,8 @@ def scan(
         if (grown > max_bytes and rows) or len(rows) == limit:
             return [_OK, rows, True]
         if seen == MAX_PAGE_ROWS:
+            # Expired rows fill no page, so the work needs its own limit. The client goes on after the last key of the
+            # reply, and would never get past them unless the reply named one.
             return [_OK, rows if expired is None else [*rows, [expired, None, 0]], True]
         seen += 1
         if len(payload) >= VERSION_BYTES and not payload[0]:  # most rows do not expire
@@ -614,7 +626,8 @@ def scan(
             rows.append([key, value, version])
             if expires_ms and ahead_ms is not None:
                 rows[-1] += [expires_ms - max(now_ms, time_ms), expires_ms - ahead_ms]
-        expired, size = None, grown
+        expired = None
+        size = grown
     return [_OK, rows, False]
 
 

@@ -60,11 +60,11 @@ class RecentKeys:
         """The changes after `position`, up to number `upto`, in order. None if some of them are not known."""
         if position == upto:
             return []
-        found = tuple(self._changes)  # at once, because another thread may add
-        first = found[0][0] - 1 if found else self._begin
-        if not first <= position <= upto <= (found[-1][0] if found else self._begin):
+        changes = tuple(self._changes)  # at once, because another thread may add
+        first = changes[0][0] - 1 if changes else self._begin
+        if not first <= position <= upto <= (changes[-1][0] if changes else self._begin):
             return None
-        return [change for change in found[position - first :] if change[0] <= upto]
+        return [change for change in changes[position - first :] if change[0] <= upto]
 
 
 class Watch(NamedTuple):
@@ -184,17 +184,17 @@ class Watchers:
             self._rung.set()
 
     def _take(self, watch: Watch) -> dict[int, Waiting]:
-        found = self.waiting.pop(watch)
+        requests = self.waiting.pop(watch)
         self._watches[watch.shard] -= 1
         if not self._watches[watch.shard]:
             del self._told[watch.shard]
-        self._counts.subtract(request.token for request in found.values())
+        self._counts.subtract(request.token for request in requests.values())
         if not watch.exact:
             lengths = self._lengths[watch.shard]
             lengths[len(watch.prefix)] -= 1
             if not lengths[len(watch.prefix)]:
                 del lengths[len(watch.prefix)]
-        return found
+        return requests
 
     async def run(self) -> None:
         """Answer the requests, for ever."""

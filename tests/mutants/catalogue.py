@@ -507,8 +507,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.config_store",
-                "if cluster in (None, written_in) else",
-                "if True else",
+                "if cluster not in (None, written_in):",
+                "if False:",
             ),
         ),
     ),
