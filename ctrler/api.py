@@ -1,4 +1,4 @@
-"""This module defines the requests that the controllers answer, and the client that sends them.
+"""The requests that the controllers answer, and the client that sends them.
 
 The methods have the numbers 32 to 63, and the controller that leads answers them. The table shows what is sent over the
 network; `shardkv.ctrler.request_types` explains each argument. `num` is the number of a configuration, and `gid` of a group.
@@ -105,14 +105,14 @@ from shardkv.replies import Reply, decode_reply, level_in, number_of, reason_of
 from shardkv.shell import command
 
 REQUEST_BYTES = 16
-"""The client makes request ids of this many random bytes. By its id, the controllers recognize a repeated request."""
+"""The length of the request ids that the client makes."""
 
 
 # --- the calls -------------------------------------------------------------------------------------------------------
 
 
 class Control(IntEnum):
-    """Each method of the controllers has a number, by which a request names it on the network."""
+    """The numbers of the controllers' methods on the network."""
 
     QUERY = QUERY_METHOD
     INIT = 33
@@ -140,8 +140,7 @@ class Control(IntEnum):
 
 
 class RequestState(StrEnum):
-    """This tells a client what became of its request for a change of the configuration, such as a join: the change waits,
-    runs, is done, was cancelled, or is unknown to the controllers."""
+    """The state of a request for a change."""
 
     WAITS = "waits"
     """The change waits in the leader's queue, and has not begun."""
@@ -168,8 +167,10 @@ def checked_gid(value: Any) -> int:
 
 
 def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
-    """Convert the groups of a join from their wire format, `[[gid, [address, ...]], ...]`, to {gid: addresses}. Raises
-    `CodecError` if the list is malformed or empty, or if a group has no address or too many."""
+    """Decode `[[gid, [address, ...]], ...]` to {gid: addresses}.
+
+    Raises `CodecError` if the list is malformed or empty, or if a group has no address or too many.
+    """
     groups: dict[int, tuple[str, ...]] = {}
     for item in array(value):
         gid, addresses = array(item, 2)
@@ -191,8 +192,10 @@ def checked_gids(value: Any) -> list[int]:
 
 
 def checked_names(value: Any) -> dict[str, str]:
-    """Return `value` if it is a dictionary {peer name: address} for one group. Raises `CodecError` if it has another type,
-    more entries than a group can have peers, or a text that is too long."""
+    """Return `value` if it is one group's {peer name: address}.
+
+    Raises `CodecError` for another type, too many peers, or a text that is too long.
+    """
     if type(value) is not dict or len(value) > MAX_SERVERS:
         raise CodecError(f"not the addresses of a group: {shown(value)}")
     for item in (*value.keys(), *value.values()):
@@ -202,54 +205,49 @@ def checked_names(value: Any) -> dict[str, str]:
 
 
 TEXT_MAX = 2000
-"""The description of a recovery in the history of configurations is cut to this many characters."""
+"""The number of characters to which the history cuts the description of a recovery."""
 
 
 class Repair(NamedTuple):
-    """This tuple describes one repair in the controllers' history. A repair is a change of the configuration after a
-    disaster, such as the loss of a group or of the controllers' data. Unlike a join, a leave or a move, it does not fetch
-    shards from their old groups."""
+    """A repair in the controllers' history. Unlike other changes, it fetches no shards from their sources."""
 
     kind: str
-    """This says what kind of repair it was: "rebuild", "recovery" or "restore"."""
+    """One of "rebuild", "recovery" and "restore"."""
     after: int
-    """This is the number of the configuration that was in force before the repair."""
+    """The number of the configuration before the repair."""
     num: int
-    """This is the number of the configuration that the repair made. It may be much higher than the previous number."""
+    """The number of the configuration that the repair made. It may be far above `after`."""
     lost: tuple[int, ...]
-    """These are the numbers of the lost groups, without which the repair went on."""
+    """The groups without which the repair went on."""
     text: str
-    """This text tells people who read the history what the repair did."""
+    """A description for readers of the history."""
 
 
 class RecordedRecovery(NamedTuple):
-    """This describes one recovery that the controllers have stored and that was not cancelled: what the operator asked
-    for, and how far the work is. A recovery gives the shards of lost groups to other groups. `shardkv ctrl status` shows
-    this information."""
+    """A recovery that is stored and not cancelled, as `shardkv ctrl status` shows it."""
 
     asked: RecoveryRequest
-    """This is what the operator gave to `shardkv recover`, such as the lost groups and the copies to recover from."""
+    """The operator's arguments to `shardkv recover`."""
     num: int
-    """This is the number of the configuration that the recovery makes, or 0 if its change has not begun."""
+    """The number of its change, or 0 if that has not begun."""
     done: bool
-    """This is true once none of the lost groups is in the configuration any more, so the recovery has ended."""
+    """Whether all its lost groups have left the configuration."""
 
 
 class Overview(NamedTuple):
-    """This is the controllers' reply to a tool that asks what they know besides the configuration. It has the groups'
-    addresses, and says which work is unfinished, such as the restore of a backup."""
+    """The reply to OVERVIEW: the groups' addresses, and the controllers' unfinished work."""
 
     pending_work: str
-    """This is "rebuild" or "restore" if the controllers have no configuration and must get it in that way, rather than from
-    a first join. Otherwise it is empty."""
+    """The way to the first configuration, "rebuild" or "restore". Empty if there is one, or if a join may make it."""
     source: str
-    """This names the backup if a restore is unfinished. Otherwise it is empty."""
+    """The name of the backup if a restore is unfinished, otherwise empty."""
     peers: Addresses
-    """These are the last reported addresses of the groups in the configuration. Controllers without a configuration list
-    the groups that have called them and have said that they once held shards."""
+    """The last reported addresses of the members.
+
+    Controllers without a configuration list the groups that have called them and said that they once held shards.
+    """
     groups_without_identity: tuple[int, ...]
-    """These groups of the configuration still lack their identity, the random number that tells a group from another one
-    with the same group number (`shardkv.ctrler.identities`)."""
+    """The members that still lack an identity (`shardkv.ctrler.identities`)."""
 
 
 def _checked_text(value: Any) -> str:
@@ -259,12 +257,7 @@ def _checked_text(value: Any) -> str:
 
 
 def checked_repair(value: Any) -> Repair:
-    """Decode the description of a repair, which is a change of the configuration after a disaster. This converts the
-    array `[kind, after, num, [gid, ...], text]` from a reply or a stored record to a `Repair`. Raises `CodecError` if it
-    is malformed.
-
-    `after` and `num` are the configuration numbers before and after the repair, and each `gid` is a lost group.
-    """
+    """Decode `[kind, after, num, [lost gid, ...], text]`. Raises `CodecError` if it is malformed."""
     kind, after, num, lost, text = array(value, 5)
     numbers = (checked_int(field, 0, MAX_NUM, "a number") for field in (after, num))
     return Repair(
@@ -273,9 +266,7 @@ def checked_repair(value: Any) -> Repair:
 
 
 def checked_recovery_request(value: Any) -> RecoveryRequest:
-    """Decode an operator's request to give the shards of lost groups to other groups. `value` is an array from a message
-    or a stored record, and the result is a `RecoveryRequest`. Raises `CodecError` if it is malformed, or if its request
-    id is empty."""
+    """Decode a recovery request from an array. Raises `CodecError` if it is malformed or its id is empty."""
     request, lost, targets, sources, empty = array(value, 5)
     if not checked_request(request) or type(empty) is not bool:
         raise CodecError(f"not the request of a recovery: {shown(value)}")
@@ -285,30 +276,25 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
 
 
 def _retire_fields(args: list[Any]) -> list[Any]:
-    """Check the arguments of a RETIRE request, which gives up lost groups forever, and return the fields of a
-    `RetireGroups` tuple. These are the groups' numbers, the shard moves into them that had finished, and the operator's
-    request for a recovery. Clients of earlier releases do not send the last one, which is then None."""
+    """Check RETIRE's arguments, and return the fields of `RetireGroups`. Earlier releases omit the last one."""
     gids, arrived, *asked = array(args, 3 if args[2:] else 2)
     return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
 
 
 def checked_peers(value: Any) -> dict[int, dict[str, str]]:
-    """Convert `[[gid, {peer name: address}], ...]` from a message to {gid: {peer name: address}}. The list may be empty.
-    Raises `CodecError` if it is malformed."""
+    """Decode `[[gid, {peer name: address}], ...]`, which may be empty. Raises `CodecError` if it is malformed."""
     pairs = (array(pair, 2) for pair in array(value))
     return {checked_gid(gid): checked_names(names) for gid, names in pairs}
 
 
 def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
-    """Convert `[[shard, num], ...]` to a set of pairs. Each pair names one move of a shard: the shard, and the number of
-    the configuration that moved it. Raises `CodecError` if the list is malformed."""
+    """Decode `[[shard, number of the change that moved it], ...]`. Raises `CodecError` if it is malformed."""
     pairs = (array(pair, 2) for pair in array(value))
     return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
 
 
 def _recover_fields(args: list[Any]) -> list[Any]:
-    """Check the arguments of a RECOVER request, which gives the shards of lost groups to other groups. Returns the fields
-    of a `Recover` tuple: the request id, and a `RecoveryOrder` that names the lost groups and their successors."""
+    """Check RECOVER's arguments, and return the fields of `Recover`."""
     request, lost, peers, highest, held, text = array(args, 6)
     pairs = (array(pair, 2) for pair in array(held))
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in pairs}
@@ -318,10 +304,7 @@ def _recover_fields(args: list[Any]) -> list[Any]:
 
 
 def _standing_fields(args: list[Any]) -> list[Any]:
-    """Check the arguments of a STANDING request, by which each peer regularly asks the controllers for news, such as
-    whether its group was given up. Returns the fields of a `GetStanding` tuple: the peer's group number, and the peer's
-    {name: address} if its group has ever held shards, or else None. The addresses are dropped if the caller is a
-    controller (group 0).
+    """Check STANDING's arguments, and return the fields of `GetStanding`. Drop the addresses of a controller.
 
     Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which peers
     conclude that the controllers run an earlier release.
@@ -345,11 +328,9 @@ def _token_name(value: Any) -> str:
 
 
 def _row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: Arguments) -> Row:
-    """Make one entry of `METHODS`, the table that says how a controller checks and serves each kind of request.
+    """Make a row of `METHODS` for callers with at least this `role`.
 
-    `role` is the least access right that a caller needs. `fields` is a function that checks the arguments from the
-    network and returns their values. These values become a named tuple of type `kind`, which is the only argument that
-    the request's handler gets.
+    `fields` checks the arguments from the network. Its values become a tuple of type `kind`, the handler's only argument.
     """
     way = Way.CHANGE if kind in get_args(ChangeRequest) else Way.CONTROL
     return Row(role, way, lambda args: [kind(*fields(args))])
@@ -388,42 +369,38 @@ METHODS: Methods = {
     Control.REBUILD: _row(Role.ADMIN, RebuildConfig, each(checked_request, checked_peers, list_of(checked_gid))),
     Control.RECOVER: _row(Role.ADMIN, Recover, _recover_fields),
 }
-"""This table has a row for each method that a controller peer answers. The row says which role a caller needs, how the call
-is served, and how its arguments are checked (`shardkv.methods`)."""
+"""The methods of a controller peer: the role that each needs, how it is served, and its checks (`shardkv.methods`)."""
 
 
 # --- the client ------------------------------------------------------------------------------------------------------
 
 DEADLINE_S = 10.0
-"""By default, the client gives up on a call that is not a change of the configuration after this many seconds."""
+"""The default deadline of a call that is not a change."""
 CHANGE_DEADLINE_S = 60.0
-"""By default, the client waits this many seconds for a change of the configuration to end."""
+"""The default deadline of a change."""
 CHANGE_ATTEMPT_S = 5.0
-"""The client waits this many seconds for one controller's reply to a change, before it asks another controller."""
+"""The wait for one controller's reply to a change, before the client asks another."""
 CHANGE_RESEND_S = 0.1
-"""After this many seconds without a reply, the client sends a change again, in case the request or the reply was lost. The
-controllers recognize the repeat by its request id."""
+"""The silence after which the client sends a change again, in case the request or the reply was lost."""
 HISTORY_PAGE = 50
-"""The client asks for this many past configurations per call. They fit into one reply even if the cluster has the largest
-possible number of shards."""
+"""The number of past configurations per call. They fit into one reply even with the most shards."""
 
 
 class PastConfig(NamedTuple):
-    """This is one entry in the history of configurations: a configuration, and the change that made it."""
+    """An entry of the history: a configuration, and the change that made it."""
 
     config: ShardConfig
-    """This is the configuration, which says which group owns each shard."""
+    """The configuration that the change ended with."""
     request: bytes
-    """This is the request id of the change that made the configuration. It may be empty."""
+    """The change's request id, which may be empty."""
     begun_ms: int
-    """The change began at this time, in milliseconds since 1970."""
+    """The time at which the change began, in milliseconds since 1970."""
     in_force_ms: int
-    """The configuration came into force at this time, in milliseconds since 1970."""
+    """The time at which the configuration came into force, in milliseconds since 1970."""
 
 
 def _history_of(reply: Reply) -> list[PastConfig]:
-    """Decode the controllers' successful reply to a HISTORY request, and return the past configurations that it lists.
-    Raises `CodecError` if the reply is malformed."""
+    """Decode an OK reply to HISTORY. Raises `CodecError` if it is malformed."""
     history = []
     for row in array(reply.fields[0]):
         num, text, request, begun_ms, in_force_ms = array(row, 5)
@@ -438,9 +415,7 @@ def _history_of(reply: Reply) -> list[PastConfig]:
 
 
 def _request_state_of(reply: Reply) -> tuple[RequestState, int, str]:
-    """Decode the controllers' successful reply to the question of what became of a requested change (the method REQUEST).
-    Returns the change's state, such as waiting or done, the number of the configuration that it makes, and the reason if
-    it was cancelled. Raises `CodecError` if the reply is malformed."""
+    """Decode an OK reply to REQUEST. Raises `CodecError` if it is malformed."""
     state, num, why = reply.fields
     if state not in tuple(RequestState) or type(num) is not int or type(why) is not str:
         raise CodecError(f"not the state of a request: {shown(list(reply.fields))}")
@@ -451,8 +426,10 @@ _STATUS_TYPES = {"current": int, "next": int, "cleaned": int, "left": dict, "ste
 
 
 def _status_of(reply: Reply) -> dict[str, Any]:
-    """Check a successful reply to STATUS, and return its dictionary. Unknown keys are kept, because a later release may add
-    some. Raises `CodecError` if a required key is missing or has the wrong type."""
+    """Decode an OK reply to STATUS. Keep unknown keys, because a later release may add some.
+
+    Raises `CodecError` if a required key is missing or has the wrong type.
+    """
     (status,) = reply.fields
     if type(status) is not dict or any(type(status.get(key)) is not kind for key, kind in _STATUS_TYPES.items()):
         raise CodecError(f"not the status of the controllers: {shown(status)}")
@@ -460,20 +437,16 @@ def _status_of(reply: Reply) -> dict[str, Any]:
 
 
 def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
-    """Return the recoveries that are listed in `status`, a dictionary from `ControllerClient.status`. A recovery gives
-    the shards of lost groups to other groups. The list is empty if the controllers run a release that does not report
-    them."""
+    """Return the recoveries in a result of `ControllerClient.status`; none if that release does not report them."""
     rows = (array(row, 3) for row in array(status.get("recoveries", [])))
     return [RecordedRecovery(checked_recovery_request(asked), num, done) for asked, num, done in rows]
 
 
 def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
-    """Decide what to cancel if an operator asks for a cancel without naming a change of the configuration. `status` is
-    the dictionary from `ControllerClient.status`.
+    """Choose what to cancel if the operator names no change.
 
-    Returns the number of the running change. If none runs, it returns the request id of the only unfinished recovery (an
-    operator's request to give the shards of lost groups to other groups). Raises `Refused` if no change runs and there is
-    not exactly one such recovery.
+    Returns the number of the running change, or else the request id of the only unfinished recovery. Raises `Refused` if
+    no change runs and there is not exactly one such recovery.
     """
     if status["next"] != status["current"]:
         return int(status["next"])
@@ -485,7 +458,7 @@ def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
 
 
 class ControllerClient:
-    """This client reads and changes the cluster's configuration. It finds the controller that leads, and retries its calls.
+    """A client that reads and changes the configuration. It finds the leading controller, and retries its calls.
 
     Every call has a deadline in seconds; None means forever. At the deadline, a call raises `Unavailable`. A change, such
     as a join, raises `Maybe` instead, because it may still be carried out. In that case send it again with the same
@@ -499,7 +472,7 @@ class ControllerClient:
 
     @property
     def requests_sent(self) -> int:
-        """Return how many requests this client has sent over the network, including retries."""
+        """The number of requests that this client has sent, including retries."""
         return self._group.rpc.requests_sent
 
     def request_id(self) -> bytes:
@@ -516,12 +489,9 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> Reply:
-        """Send a request to the controllers, and return the successful reply, which must carry `fields` values after its
-        result code. Raises `NoKey` if the reply says that a configuration does not exist, and `Refused` for any other
-        error reply.
+        """Send a request as `_ask` does, and return the OK reply, which must have `fields` values.
 
-        `deadline_s` limits the whole call (None means no limit), and `attempt_s` the wait for one controller. After
-        `late_s` seconds without a reply, the request is sent again.
+        Raises `NoKey` if a configuration does not exist, and `Refused` for any other error reply.
         """
         reply = decode_reply(await self._ask(method, args, deadline_s, attempt_s, late_s), fields)
         if reply.code is Code.NO_KEY:
@@ -538,9 +508,7 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> list[Any]:
-        """Send a request to the controllers, and return their undecoded reply, even if it is an error. If controllers
-        were replaced after a loss of their data, and this client reaches both the old and the new ones, it asks the new
-        ones.
+        """Send a request, and return the undecoded reply, even an error. Prefer rebuilt controllers to old ones.
 
         `deadline_s` limits the whole call, `attempt_s` limits the wait for one controller, and after `late_s` without a
         reply the request is sent again.
@@ -556,8 +524,10 @@ class ControllerClient:
         )
 
     async def routing(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> Routing:
-        """Return what a client needs to find a shard: the current configuration, the next one while a change runs, and the
-        addresses of the groups. With `num`, return the configuration of that number instead, or raise `NoKey`."""
+        """Return the current configuration, the next one while a change runs, and the groups' addresses.
+
+        With `num`, return the configuration of that number instead, or raise `NoKey`.
+        """
         return routing_of(await self._call(Control.QUERY, [num], QUERY_FIELDS, deadline_s))
 
     async def query(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> ShardConfig:
@@ -572,9 +542,10 @@ class ControllerClient:
         request: bytes | None = None,
         deadline_s: float | None = CHANGE_DEADLINE_S,
     ) -> int:
-        """Make the cluster's first configuration, in which these groups own all shards. `groups` maps each group number to
-        the addresses of its peers. If a configuration exists already, nothing changes. Returns the number of the current
-        configuration."""
+        """Make the first configuration, in which `groups`, {gid: addresses}, own all shards.
+
+        If a configuration exists already, nothing changes. Returns the number of the current configuration.
+        """
         return await self._change(Control.INIT, [_listed(groups)], request, deadline_s)
 
     async def join(
@@ -617,9 +588,9 @@ class ControllerClient:
     async def cancel(
         self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = DEADLINE_S
     ) -> int:
-        """Cancel the change of the configuration that has the request id `request`, whether it runs or waits. Without
-        `request`, cancel the running change, or else the only unfinished recovery (a request to give the shards of lost
-        groups to other groups). A change that has ended already stays as it is.
+        """Cancel the change with the id `request`, whether it runs or waits. A change that has ended stays as it is.
+
+        Without `request`, cancel the running change, or else the only unfinished recovery.
 
         Returns the number of the configuration that the change leads to, or 0 if it had not begun. The call does not wait
         for shards to return: the change has ended when `status` says that no change runs. With `accept_loss`, a shard
@@ -634,28 +605,23 @@ class ControllerClient:
     async def request_state(
         self, request: bytes, *, deadline_s: float | None = DEADLINE_S
     ) -> tuple[RequestState, int, str]:
-        """Ask what became of the change with the id `request`. Returns its state, the number of its configuration (0 if it
-        has none), and the reason if it was cancelled."""
+        """Return the state of a requested change, its number (0 if it has none), and the reason if it was cancelled."""
         return _request_state_of(await self._call(Control.REQUEST, [request], 3, deadline_s))
 
     async def forget(self, gid: int, *, deadline_s: float | None = DEADLINE_S) -> None:
-        """Tell the controllers that a group which has left is gone forever, so that they stop trying to delete its old
-        shards. Raises `Refused` if the group is still a member."""
+        """Stop the cleanup at a group that has left and is gone forever. Raises `Refused` if it is still a member."""
         await self._call(Control.FORGET, [gid], 0, deadline_s)
 
     async def tokens(self, *, deadline_s: float | None = DEADLINE_S) -> tuple[Grant, ...]:
-        """List the access tokens that the cluster accepts from programs. Each entry has a name, a role and a hash of the
-        token, but not the token itself."""
+        """List the access tokens that the cluster accepts, each with its name, role and hash, but not the token itself."""
         return grants_of(await self._call(Control.TOKENS, [], 1, deadline_s))
 
     async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = DEADLINE_S) -> None:
-        """Make the cluster accept an access token, under this name and with this role. Only the token's verifier (its hash)
-        is sent. Raises `Refused` if another token has the name."""
+        """Make the cluster accept an access token. Only its hash is sent. Raises `Refused` if another token has the name."""
         await self._call(Control.GRANT, [name, token.verifier, int(role)], 0, deadline_s)
 
     async def withdraw(self, name: str, *, deadline_s: float | None = DEADLINE_S) -> None:
-        """Make the cluster refuse the access token with this name from now on. Raises `Refused` if there is no such
-        token."""
+        """Make the cluster refuse the named access token from now on. Raises `Refused` if there is no such token."""
 
         async def exists() -> bool:
             return any(grant.name == name for grant in await self.tokens(deadline_s=deadline_s))
@@ -668,15 +634,13 @@ class ControllerClient:
                 raise
 
     async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
-        """Ask how far the running change and the cleanup of old shards are, and which changes wait. The docstring of this
-        module lists the keys of the result, under STATUS."""
+        """Return the progress of the changes and of the cleanup. The module's docstring lists the keys, under STATUS."""
         return _status_of(await self._call(Control.STATUS, [], 1, deadline_s))
 
     async def history(
         self, first: int = 1, last: int | None = None, *, deadline_s: float | None = DEADLINE_S
     ) -> list[PastConfig]:
-        """Return the past configurations with the numbers `first` to `last`, the oldest first. If `last` is None, the list
-        ends with the current configuration."""
+        """Return the configurations `first` to `last`, the oldest first. None stands for the current one."""
         end = (await self.status(deadline_s=deadline_s))["current"] if last is None else last
         history: list[PastConfig] = []
         for start in range(first, end + 1, HISTORY_PAGE):
@@ -690,11 +654,10 @@ class ControllerClient:
 
 
 async def upgrade(client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S) -> None:
-    """Raise the feature level of the controllers and of all groups to `level` (`shardkv.ctrler.upgrade`). The caller must
-    have checked that the programs of all peers support this level. Raises `Refused`, `Maybe` or `Unavailable`, and may be
-    called again after each.
+    """Raise the controllers and all groups to `level` (`shardkv.ctrler.upgrade`).
 
-    The feature level is the version of the rules by which peers apply their Raft logs.
+    The caller must have checked that the programs of all peers support it. Raises `Refused`, `Maybe` or `Unavailable`, and
+    may be called again after each.
     """
     await client._call(Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
 
@@ -702,18 +665,17 @@ async def upgrade(client: ControllerClient, level: int, deadline_s: float | None
 async def rebuild(
     client: ControllerClient, groups: Addresses, lost: Sequence[int], deadline_s: float | None = CHANGE_DEADLINE_S
 ) -> int:
-    """Ask controllers that have lost their data to reconstruct the configuration from the shards that the groups hold.
-    They ask the `groups`, given as {group number: {peer name: address}}, and any others that they learn of. They do not
-    wait for the groups whose numbers are in `lost`. Returns the number of the new configuration. Raises `Refused`,
-    `Maybe` or `Unavailable`, and may be called again after each."""
+    """Ask for a rebuild, and return the number of the new configuration.
+
+    The controllers ask `groups` and any others that they learn of, but do not wait for those in `lost`. Raises `Refused`,
+    `Maybe` or `Unavailable`, and may be called again after each.
+    """
     args = [client.request_id(), _peers(groups), sorted(lost)]
     return number_of(await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
 
 
 async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> tuple[list[Repair], set[int]]:
-    """Ask the controllers what was done after disasters. Returns the rebuilds and recoveries that have begun, the oldest
-    first, and the numbers of the retired groups, which are given up forever. Both are empty if the controllers run an
-    earlier release."""
+    """Return the posted repairs, the oldest first, and the retired groups. An earlier release reports none."""
     reply = decode_reply(await client._ask(Control.REPAIRS, [], deadline_s), 2)
     if reply.code is Code.BAD_REQUEST:  # controllers of an earlier release lack this method
         return [], set()
@@ -723,8 +685,7 @@ async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_
 
 
 async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> Overview:
-    """Ask the controllers for the groups' addresses and for unfinished work, such as a pending restore. The result is empty
-    if they run an earlier release that lacks this call. Raises `Unavailable` or `Refused`."""
+    """Return the controllers' `Overview`, which is empty if their release lacks it. Raises `Unavailable` or `Refused`."""
     reply = decode_reply(await client._ask(Control.OVERVIEW, [], deadline_s), 4)
     if reply.code is Code.BAD_REQUEST:
         return Overview("", "", {}, ())
@@ -741,12 +702,10 @@ async def retire(
     arrived: Sequence[tuple[int, int]],
     asked: RecoveryRequest | None = None,
 ) -> None:
-    """Tell the controllers to give up the groups `gids` forever, as the first step of a recovery, which gives the shards
-    of those lost groups to other groups (`shardkv.ctrler.recovery`).
+    """Retire the groups `gids`, as the first step of a recovery (`shardkv.ctrler.recovery`).
 
-    `arrived` lists the shard moves into these groups that are known to have finished, as pairs of a shard and the number
-    of the configuration that moved it. `asked` is the operator's request, which the controllers store in order to refuse
-    conflicting recoveries. Raises `Refused` or `Unavailable`, and may be called again.
+    `arrived` has the moves into them that are known to have finished, as (shard, num). The controllers store `asked`, to
+    refuse conflicting recoveries. Raises `Refused` or `Unavailable`, and may be called again.
     """
     await client._call(
         Control.RETIRE, [list(gids), [list(move) for move in arrived], *([asked] if asked else [])], 0, DEADLINE_S
@@ -754,10 +713,11 @@ async def retire(
 
 
 async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes) -> int:
-    """Ask the controllers to give the shards of retired groups (lost groups that were given up forever) to other groups.
-    `order` names both sets of groups. `request` is a random id that makes it safe to repeat the call. The call has no
-    deadline: it waits until the recovery has ended, so another task must send the shards' contents to their new groups
-    meanwhile, for example from a backup. Returns the number of the new configuration. Raises `Refused`."""
+    """Ask for a recovery of retired groups, and return the number of the new configuration. Raises `Refused`.
+
+    The call waits without a deadline until the recovery has ended, so another task must send the shards to their targets
+    meanwhile. It may be repeated with the same `request`.
+    """
     held = [list(item) for item in sorted(order.held.items())]
     args = [request, list(order.lost), _peers(order.new_groups), order.highest, held, order.text]
     return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
@@ -766,9 +726,7 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
 async def pass_on(
     client: ControllerClient, gid: int, command: bytes, deadline_s: float | None, attempt_s: float
 ) -> list[Any]:
-    """Send an encoded command to the group `gid` through the controllers, and return the undecoded reply. `shardkv
-    recover` uses this to put the shards of a lost group into another group: only peers may install shards, so an
-    operator's program cannot call the group directly.
+    """Send an encoded command to a group through the controllers (see `PassOn`), and return the undecoded reply.
 
     `attempt_s` limits the wait for one controller. Raises `Unavailable` after `deadline_s` seconds.
     """
@@ -776,14 +734,12 @@ async def pass_on(
 
 
 async def cluster_level(client: ControllerClient) -> int:
-    """Ask the controllers for the cluster's feature level: the version of the rules by which peers apply their logs. Raises
-    `Unavailable` if no controller answers."""
+    """Return the cluster's feature level. Raises `Unavailable` if no controller answers."""
     return level_in(await client._ask(Method.PEER_INFO, [], DEADLINE_S))
 
 
 async def cluster_id(client: ControllerClient) -> bytes:
-    """Ask a controller for the id that tells this cluster from all others. Raises `Unavailable` if no controller answers,
-    and `CodecError` if the reply has no valid id."""
+    """Return the cluster's id. Raises `Unavailable` if no controller answers, and `CodecError` for an invalid id."""
     match await client._group.call(Method.PEER_INFO, [], deadline_s=DEADLINE_S):
         case [Code.OK, {"cluster": str(text)}]:
             with suppress(ValueError):

@@ -1,5 +1,4 @@
-"""This module makes one attempt to move all shards of a change of the configuration. `Attempt` has a method for each kind
-of change, beginning with the usual one.
+"""One attempt to move all shards of a change, with a method for each kind of change.
 
 An attempt stores no result. If the change is cancelled or a group gets new addresses, the attempt raises `ChangeOutdated`.
 The controller then reads the store again, and makes a new attempt.
@@ -29,57 +28,45 @@ from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused, Unavailable
 
 MOVES_AT_ONCE = 16
-"""A change of the configuration moves at most this many shards between groups at the same time."""
+"""The most shards that move between groups at the same time."""
 SERVED_POLL_S = 0.2
-"""During a recovery, the controller asks the new groups this often, in seconds, whether they serve the recovered shards
-yet."""
+"""The interval at which a recovery asks its targets whether they serve their shards yet."""
 
 
 class ChangeProgress:
-    """This collects how far the shard moves of a controller are, so that `shardkv ctrl status` can show it. It exists
-    only in memory. `warn` is called with a line for the log when a large shard must be taken out of service for its copy."""
+    """The progress of a controller's moves, in memory, for the status. `warn` gets a log line for each fallback."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self.steps: dict[int, MoveStep] = {}
-        """This maps each moving shard to the step of its move that it waits for."""
+        """The step that each moving shard waits for."""
         self.trouble = ""
-        """This describes the unexpected reply of a group that ended the last attempt at a change. It is empty if there was
-        none."""
+        """The unexpected reply that ended the last attempt, if any."""
         self.fallbacks = 0
-        """This counts how often a large shard had to be frozen for its copy, instead of being copied while clients could
-        use it."""
+        """The number of live copies that have fallen back."""
         self.copies: dict[int, Mapping[int, CopyProgress]] = {}
-        """This has the progress of each shard's copy, as {number of the change: {shard: progress}}. Only the latest change
-        is kept."""
+        """The copies of the latest change only, as {num: {shard: progress}}."""
 
     def note_step(self, step: MoveStep | None, shard: int) -> None:
-        """Remember which step of its move `shard` waits for, so that the status can show it. None means that it waits for
-        no group."""
+        """Remember which step `shard` waits for. None means that it waits for no group."""
         if step is None:
             self.steps.pop(shard, None)
         else:
             self.steps[shard] = step
 
     def fell_back(self, num: int, shard: int, why: str) -> None:
-        """Count and log that a large shard could not be copied to its new group while clients kept using it. The shard is
-        instead frozen (not served) for the rest of the copy, so its clients wait longer than usual. `num` is the number
-        of the configuration that moves the shard, and `why` is the reason for the log."""
+        """Count and log that the live copy of a shard has fallen back in change `num`."""
         self.fallbacks += 1
         self._warn(f"change {num}: shard {shard} is frozen for the rest of its copy, because {why}")
 
 
 class Attempt:
-    """This is one attempt to move all shards of a change of the configuration from their old groups to their new ones.
+    """One attempt to move all shards of a change.
 
-    First call the method that fits the change: `usual` for a join, leave or move, `first` for the cluster's first
-    configuration, `repair` after a disaster, or `cancelled`. It returns the shards that stay at their old groups. Then
-    store the resulting configuration in the controllers' history, and call `give_back`, which lets the old groups serve
-    those shards again.
+    First call the method that fits the change: `usual`, `first`, `repair` or `cancelled`. It returns the shards that stay
+    at their sources. Then store the resulting configuration in the history, and call `give_back`.
 
-    All methods may raise `MOVE_ERRORS`, for example if the change is cancelled meanwhile. `now` is a clock in seconds,
-    `page_bytes` says about how much is copied in one call, and `level` is the cluster's feature level. The feature level
-    is the version of the rules by which peers apply their Raft logs.
+    All methods may raise `MOVE_ERRORS`, for example if the change is cancelled meanwhile. `now` is a clock in seconds.
     """
 
     def __init__(
@@ -108,8 +95,7 @@ class Attempt:
     # --- the usual change --------------------------------------------------------------------------------------------
 
     async def usual(self) -> set[int]:
-        """Move the shards of an ordinary join, leave or move. Returns the shards that stay at their old groups, usually
-        none.
+        """Move the shards of a join, leave or move. Return those that stay at their sources, usually none.
 
         Shards stay only when the last group leaves: if any shard that would have no owner still holds keys, all such shards
         stay.
@@ -120,11 +106,10 @@ class Attempt:
         return {move.shard for move in self._moves if move.target is None} if stay else set()
 
     async def _prepare_many(self) -> None:
-        """Prepare a change of the configuration that has more shards than can move at the same time.
+        """Prepare a change that has more shards than can move at the same time.
 
-        Shards that an earlier attempt has already frozen (taken out of service) are put first, because their clients are
-        waiting. If instead all shards are created empty, their groups are contacted now. The controller must store that
-        it may have installed a shard before it does so, and can then store that for all shards in one write.
+        Shards that an earlier attempt has frozen go first, because their clients are waiting. If all shards are created
+        empty, they are probed now, so that one write can record all their installs.
         """
         if any(move.source is not None for move in self._moves):
             self._moves = await self._sizes.frozen_first(self._moves)
@@ -136,11 +121,9 @@ class Attempt:
         self._stored.expect_installs(move.shard for move in self._moves)
 
     async def give_back(self, old: ShardConfig, decided: ShardConfig) -> set[CleanupTask]:
-        """Tell the old groups to serve again the shards that did not move after all. These are the shards that have the
-        same owner in `old` and in `decided`, the configuration that the change ended with.
+        """Tell the sources to keep the shards that have the same owner in `old` and in `decided`, the change's result.
 
-        Returns the tasks that are left for the cleanup: to delete partial copies at the new groups, and to tell the old
-        groups that did not answer now.
+        Returns the tasks left for the cleanup: partial copies at the targets, and sources that did not answer.
         """
         back = [move for move in self._moves if decided.shards[move.shard] == old.shards[move.shard]]
         if not back:
@@ -150,8 +133,10 @@ class Attempt:
         return given | {CleanupTask(old.shards[shard], shard, self._num, keep=True) for shard in unreached}
 
     async def _for_each(self, moves: Sequence[Move], do: Callable[[Move], Awaitable[bool]]) -> set[int]:
-        """Call `do` for each move, in order and several at a time. Returns the shards for which `do` returned False. The
-        first error stops all other calls, and is raised."""
+        """Call `do` for each move, in order and several at a time. Return the shards for which it returned False.
+
+        The first error stops all other calls, and is raised.
+        """
         room = trio.CapacityLimiter(_at_once(moves))
         stay: set[int] = set()
         in_order = iter(moves)
@@ -176,9 +161,10 @@ class Attempt:
     # --- the other kinds ---------------------------------------------------------------------------------------------
 
     async def first(self, directory: GroupDirectory) -> set[int]:
-        """Create the shards of the cluster's first configuration, empty, at their groups. Before that, wait until each
-        group has shown that it holds no shards of an earlier configuration (`shardkv.ctrler.first_change`). Returns an
-        empty set, since no shard has an old group at which it could stay."""
+        """Create the empty shards of the first configuration. Return an empty set, since no shard has a source.
+
+        Before that, each group must show that it holds no earlier shards (`shardkv.ctrler.first_change`).
+        """
         try:
             groups = await directory.groups(self._change.config)
             await wait_for_groups(self._change.config, groups, self._progress.note_step)
@@ -190,12 +176,9 @@ class Attempt:
         return await self.usual()
 
     async def repair(self) -> set[int]:
-        """Wait until the shards of lost groups are served by their new groups, in a change that repairs the cluster after
-        a disaster. The controller copies nothing here, because the operator's command `shardkv recover` sends the shards.
-        A repair that only rebuilds the controllers' lost configuration has no such shards, and does not wait.
+        """Wait until the targets serve the shards that `shardkv recover` sends them. A rebuild has no such shards.
 
-        Returns the shards that stay at their old groups, which is always an empty set. Raises `CodecError` if a group's
-        reply is malformed.
+        Returns an empty set, since no shard stays at its source. Raises `CodecError` if a group's reply is malformed.
         """
         began, trouble = trio.current_time(), "`shardkv recover` copies the shards: if it has ended, run it again"
         waiting = {move.shard: move.target for move in self._copied_by_repair() if move.target is not None}
@@ -217,25 +200,21 @@ class Attempt:
         return await self.usual()  # without moves, this only clears the steps and the trouble of earlier attempts
 
     def _copied_by_repair(self) -> list[Move]:
-        """Return the moves whose shards the operator's command `shardkv recover` must copy, because their old groups are
-        lost. This is for a change that repairs the cluster after a disaster; all its other shards are at their new owners
-        before it begins."""
+        """Return the moves that `shardkv recover` must copy. A repair's other shards are in place before it begins."""
         return [move for move in self._moves if move.shard in self._change.installs]
 
     async def cancelled(self, repairs: Repairs) -> set[int]:
-        """End the moves of a cancelled change: each shard returns to its old group, unless its new group already serves it.
-        Returns the shards that stay at their old groups."""
+        """Take each shard back to its source, unless its target serves it already. Return the shards that stay."""
         if repairs.of(self._num) is not None:
             self._moves = self._copied_by_repair()
         await self._skip_lost_versions(repairs)
         return await self._for_each(self._moves, self._mover.take_back)
 
     async def _skip_lost_versions(self, repairs: Repairs) -> None:
-        """Keep a cancelled change from making keys reuse their version numbers.
+        """Keep a cancelled change from making keys reuse their versions.
 
-        A shard may return to its old group although its new group, which is now lost and given up, may have accepted
-        writes. This tells the old group to give future writes to each such shard higher versions than the lost group can
-        have used. `repairs` is the controllers' record of the groups that are given up.
+        A shard may return to its source although its retired target has accepted writes. The source must then give higher
+        versions than the target can have used.
         """
         change, num = self._change, self._num
         skipped = set(repairs.retired)
@@ -255,9 +234,10 @@ class Attempt:
 
 
 def _at_once(moves: Sequence[Move]) -> int:
-    """Return how many of these shard moves may run at the same time, usually `MOVES_AT_ONCE`. If no shard has an old
-    group, all are merely created empty, which needs no memory and makes no client wait. The result is then at least the
-    number of groups that get shards."""
+    """Return how many of these moves may run at the same time.
+
+    Shards that are created empty need no memory and make no client wait. If all are, allow at least one per target.
+    """
     if any(move.source is not None for move in moves):
         return MOVES_AT_ONCE
     return max(MOVES_AT_ONCE, len({move.target.gid for move in moves if move.target is not None}))

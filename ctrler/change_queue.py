@@ -1,4 +1,4 @@
-"""The leading controller keeps the changes that it was asked for in a queue, and carries them out one at a time.
+"""The leading controller's queue of requested changes, which run one at a time.
 
 A client repeats its request until it gets a reply, so many calls can ask for one change. The queue keeps them together, and
 all of them get the same reply. The queue exists only in memory: after a failover, the clients ask the new leader.
@@ -17,12 +17,11 @@ from shardkv.ctrler.request_types import ChangeRequest, Recover
 CallT = TypeVar("CallT")
 
 QUEUE_MAX = 256
-"""At most this many changes wait for their turn. The client of a further change is told to ask again."""
+"""The most changes that may wait. The client of a further one is told to ask again."""
 REPEATS_MAX = 64
-"""At most this many calls wait for the reply to one change. When another call arrives, the oldest is told to ask again."""
+"""The most calls that may wait for one change. When another arrives, the oldest is told to ask again."""
 WANTED_S = 2 * ATTEMPT_MAX_S
-"""A waiting change is dropped if no client has asked for it for this many seconds. A client that still wants the change
-repeats its request sooner."""
+"""The silence after which a waiting change is dropped. A client that still wants it repeats its request sooner."""
 
 
 class QueueFull(Exception):
@@ -35,27 +34,25 @@ class _Asked(NamedTuple, Generic[CallT]):
 
 
 class QueuedChange(Generic[CallT]):
-    """This holds one requested change of the configuration, with all calls that wait for its reply."""
+    """A requested change, with all calls that wait for its reply."""
 
     def __init__(self, request: ChangeRequest, call: CallT, now: float) -> None:
         self._asked = [_Asked(request, call)]
         self.last_asked_at = now
-        """This is the time, in seconds, at which the latest call for this change arrived."""
+        """The arrival time of the latest call, in seconds."""
 
     @property
     def request(self) -> ChangeRequest:
-        """Return the request that says which change to make, such as a join. A client may have sent it several times;
-        this is the copy from the oldest call that still waits for a reply."""
+        """The request of the oldest call that still waits."""
         return self._asked[0].request
 
     @property
     def calls(self) -> list[CallT]:
-        """Return the calls that wait for the reply to this change, the oldest first. There is always at least one."""
+        """The waiting calls, the oldest first. There is always at least one."""
         return [asked.call for asked in self._asked]
 
     def is_repeated_by(self, request: ChangeRequest) -> bool:
-        """Return whether `request` asks for this change again: it has the same kind, request id and arguments. A request
-        with an empty id is never a repeat."""
+        """Return whether `request` has the same kind, id and arguments. One with an empty id is never a repeat."""
         if not request.request_id or type(request) is not type(self.request):  # tuples of two types can be equal
             return False
         if isinstance(request, Recover):  # only the id counts, because the text of a rerun has a later time
@@ -63,8 +60,7 @@ class QueuedChange(Generic[CallT]):
         return request == self.request
 
     def add_repeat(self, request: ChangeRequest, call: CallT, now: float) -> CallT | None:
-        """Add a client's `call` that asks for this same change again, so that it gets the same reply as the earlier
-        calls. `request` is what the call asks for, and `now` is its time of arrival in seconds.
+        """Add a call that repeats this change, so that it gets the same reply.
 
         If more than `REPEATS_MAX` calls then wait, the oldest is removed and returned, and the caller must reply to it.
         Otherwise the result is None.
@@ -75,22 +71,16 @@ class QueuedChange(Generic[CallT]):
 
 
 class Added(NamedTuple, Generic[CallT]):
-    """This tells the caller of `ChangeQueue.add` what happened when it queued a client's call for a change of the
-    configuration.
-
-    If `is_new` is true, the call asked for a change that the queue did not have yet, so the caller must wake the task
-    that carries out changes. If `displaced` is not None, it is an older call for the same change that was pushed out
-    because too many were waiting. The caller must tell that call's client to ask again.
-    """
+    """The result of `ChangeQueue.add`."""
 
     is_new: bool
-    """This is true if the call asked for a new change, and false if it repeated a change that the queue had already."""
+    """Whether the change is new to the queue. If so, the caller must wake the task that carries out changes."""
     displaced: CallT | None
-    """If too many calls waited for the same change, this is the oldest of them. It has left the queue, and needs a reply."""
+    """The oldest call for the same change, if too many waited. The caller must tell its client to ask again."""
 
 
 class ChangeQueue(Generic[CallT]):
-    """The queue tracks each requested change from its first call until its reply.
+    """The requested changes, each from its first call until its reply.
 
     A change *waits* at first. From there it either *runs* (`start_next`) or is *being cancelled* (`start_cancel`), until
     `finish` removes it. At most one change runs. `is_gone(call)` says whether the client of a call has disconnected. Each
@@ -106,12 +96,9 @@ class ChangeQueue(Generic[CallT]):
     # --- transitions -------------------------------------------------------------------------------------------------
 
     def add(self, request: ChangeRequest, call: CallT, now: float) -> Added[CallT]:
-        """Queue a client's `call`, which asks for the change of the configuration in `request` and arrived at the time
-        `now`. If the queue has that change already, the call waits for the same reply. Otherwise the change goes to the
-        end of the queue.
+        """Queue a new change at the end, or add `call` to the change that it repeats.
 
-        The result says whether the change is new, and names an older call that was pushed out and needs a reply, if there
-        is one. Raises `QueueFull` if there is no room for a new change; a repeated request is always taken.
+        Raises `QueueFull` if there is no room for a new change. A repeat is always taken.
         """
         for change in self._unanswered():
             if change.is_repeated_by(request):
@@ -129,23 +116,23 @@ class ChangeQueue(Generic[CallT]):
         return self._running
 
     def start_cancel(self, change: QueuedChange[CallT]) -> None:
-        """Begin to cancel a change that has not started, so that it never runs. The queue remembers the change until
-        `finish` is called, while the caller stores the cancellation. If a client repeats the request meanwhile, that call
-        waits for the same reply and does not queue the change again."""
+        """Begin to cancel a waiting change, so that it never runs.
+
+        The queue remembers it until `finish`, while the caller stores the cancel. So a repeat waits for the same reply,
+        and does not queue the change again.
+        """
         self._waiting.remove(change)
         self._being_cancelled.append(change)
 
     def finish(self, change: QueuedChange[CallT]) -> None:
-        """Forget a change that was running or being cancelled. The caller must then reply to each client's call that
-        waits for this change (`change.calls`)."""
+        """Forget a change that was running or being cancelled. The caller must then reply to `change.calls`."""
         if change is self._running:
             self._running = None
         else:
             self._being_cancelled.remove(change)
 
     def drop_waiting(self) -> list[QueuedChange[CallT]]:
-        """Remove and return all queued changes that have not started. A controller does this when it is no longer the
-        Raft leader, and then redirects their clients."""
+        """Remove and return the waiting changes, so that a former leader can redirect their clients."""
         dropped, self._waiting = self._waiting, []
         return dropped
 
@@ -153,12 +140,11 @@ class ChangeQueue(Generic[CallT]):
 
     @property
     def has_waiting(self) -> bool:
-        """Return whether any change waits for its turn. The running change does not count."""
+        """Whether any change waits for its turn. The running one does not count."""
         return bool(self._waiting)
 
     def is_wanted(self, change: QueuedChange[CallT], now: float) -> bool:
-        """Return whether a client still wants this change: the last call for it arrived less than `WANTED_S` seconds
-        before `now`, and at least one of its clients is still connected.
+        """Return whether the change was asked for within `WANTED_S`, and one of its clients is still connected.
 
         Clients repeat their request until they get a reply, so a long silence means that they have given up.
         """
@@ -173,13 +159,11 @@ class ChangeQueue(Generic[CallT]):
         return [change.request.request_id for change in self._waiting if self.is_wanted(change, now)]
 
     def knows(self, request_id: bytes) -> bool:
-        """Return whether the queue has a change of the configuration with this request id, whether it waits to start,
-        runs or is being cancelled."""
+        """Return whether a change with this request id waits, runs or is being cancelled."""
         return any(change.request.request_id == request_id for change in self._unanswered())
 
     def is_pending(self, request_id: bytes, now: float) -> bool:
-        """Return whether an outcome can still be expected for this request id: its change runs, or it is in the queue and
-        a connected client has asked for it shortly before the time `now`."""
+        """Return whether an outcome can still be expected: the change runs, or is in the queue and still wanted."""
         return any(
             change.request.request_id == request_id and (change is self._running or self.is_wanted(change, now))
             for change in self._unanswered()

@@ -1,5 +1,4 @@
-"""This module does the last step of a change, the *cleanup*: it deletes the moved shards at their old groups. After a
-cancelled change, it also tells groups to serve a shard again. A group that is unreachable is told later."""
+"""The cleanup, the last step of a change. A group that is unreachable gets its tasks later."""
 
 from __future__ import annotations
 
@@ -25,40 +24,34 @@ from shardkv.store.failpoints import remote_step
 DELETE = remote_step("move.delete", "the source deletes a shard")
 CLEAN = remote_step("config.cleaned", "what was moved away is deleted everywhere")
 DELETES_AT_ONCE = 16
-"""The cleanup deletes at most this many moved shards at their old groups at the same time."""
+"""The most shards that are cleaned up at the same time."""
 DELETE_S = 1.0
-"""The cleanup waits this many seconds for a group to delete a moved shard. After that, it leaves the shard for a later
-try."""
+"""The wait for a group to do a task, before the task is left for a later try."""
 
 
 class Cleaner:
-    """The cleaner deletes moved shards at their old groups, after a change of the configuration has ended. What it cannot
-    do now stays as a task in the stored record `cleaned`, so that any controller can do it later."""
+    """The worker of the cleanup. What it cannot do now stays in the record `cleaned`, for any controller to do later."""
 
     def __init__(self, records: Records, directory: GroupDirectory, repairs: Callable[[], Repairs]) -> None:
         self._records = records
         self._directory = directory
         self._repairs = repairs
         self.configs: dict[int, ShardConfig] = {}
-        """This caches the configurations before and after the last change, by number, so that the cleanup need not read
-        them."""
+        """A cache of the configurations before and after the last change, by number."""
         self.groups: dict[int, ShardGroup] = {}
-        """This caches the clients of the groups in the last change, by group number, for the cleanup right after that
-        change."""
+        """The clients that the last change used, by gid, for the cleanup right after it."""
         self.unreachable: set[int] = set()
-        """These groups did not answer during the last cleanup. They are skipped until a cleanup that does not directly
-        follow a change."""
+        """The groups that did not answer. They are skipped until a cleanup that does not directly follow a change."""
 
     async def read_cleanup(self) -> tuple[Cleanup, int]:
-        """Read from the controllers' store how far moved shards are deleted at their old groups. Returns a `Cleanup`,
-        with the number of the last change that was processed and the commands that groups must still get. Also returns
-        the version of the stored value, for a conditional write."""
+        """Return the record `cleaned` and its version."""
         value, version = await self._records.get(CLEANED, newest=False)
         return (Cleanup(0, frozenset()) if value is None else unpack_cleanup(value)), version
 
     async def clean(self, current: int | None = None, *, after_change: bool = False) -> bool:
-        """Tell the groups to delete the shards that the changes up to number `current` took from them, and do the tasks
-        that earlier cleanups left. None means up to the current configuration. Returns True if no task is left.
+        """Clean up the changes up to `current`, and do the tasks that earlier cleanups left. Return whether all are done.
+
+        None stands for the current configuration.
 
         A group that does not answer does not delay the others, and its tasks are stored for the next call. Pass
         `after_change` directly after a change: the cleaner then reuses that change's clients, and skips groups that were
@@ -126,16 +119,12 @@ class Cleaner:
         return True
 
     async def add_tasks(self, tasks: set[CleanupTask]) -> None:
-        """Store these cleanup tasks in addition to the unfinished ones, so that the next call of `clean` does them. A
-        cleanup task tells a group to delete its leftover copy of a shard, or to serve a shard again whose move was
-        cancelled."""
+        """Store further tasks for the next `clean`."""
         if tasks:
             await self.change_tasks(lambda known: known | tasks)
 
     async def change_tasks(self, change: Callable[[frozenset[CleanupTask]], frozenset[CleanupTask]]) -> None:
-        """Replace the stored set of unfinished cleanup tasks by `change(old set)`. A cleanup task tells a group to delete
-        its leftover copy of a shard, or to serve a shard again whose move was cancelled. If the write fails or its reply
-        is lost, `change` is called again with the tasks that are stored then."""
+        """Replace the stored tasks by `change(tasks)`. After a failed or unconfirmed write, `change` is called again."""
         while True:
             cleanup, version = await self.read_cleanup()
             now = cleanup._replace(tasks=change(cleanup.tasks))
@@ -143,9 +132,7 @@ class Cleaner:
                 return
 
     async def _do_tasks(self, tasks: Collection[CleanupTask]) -> set[CleanupTask]:
-        """Do these cleanup tasks, and return those that succeeded. A cleanup task tells a group to delete its leftover
-        copy of a shard, or to serve a shard again whose move was cancelled. Once a group has timed out, its remaining
-        tasks are skipped."""
+        """Do these tasks, and return those that succeeded. Once a group has timed out, skip its remaining ones."""
         room = trio.CapacityLimiter(DELETES_AT_ONCE)
         done: set[CleanupTask] = set()
 
@@ -168,17 +155,17 @@ class Cleaner:
         return done
 
     async def forget(self, gid: int) -> None:
-        """Drop all cleanup tasks of a group that is gone forever. Raises `Refused` if the group is still a member, because
-        a member may still have to be told to serve a shard again."""
+        """Drop the tasks of a group that is gone forever. Raises `Refused` for a member, which may have to keep a shard."""
         if gid in (await self._records.read_state()).members:
             raise Refused(f"group {gid} is a member of the configuration: it must leave first")
         await self.change_tasks(lambda tasks: frozenset(task for task in tasks if task.gid != gid))
 
 
 async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float) -> bool:
-    """Do one cleanup task: tell `group` to delete its copy of a shard, or to serve the shard again. Returns True if the
-    task is done or no longer needed, and False if the group refuses. Raises `Unavailable` if the group does not answer in
-    time."""
+    """Do one task. Return True if it is done or no longer needed, and False if the group refuses.
+
+    Raises `Unavailable` if the group does not answer in time.
+    """
     command = Keep(task.shard, task.num) if task.keep else DeleteShard(task.shard, task.num)
     DELETE.begin.reach()
     body = await group.command(encode_command(command), deadline_s=deadline_s)

@@ -1,4 +1,4 @@
-"""This module defines the records that the controllers store, and the key/value stores that can keep them.
+"""The controllers' records, and the key/value stores that can keep them.
 
 The keys are text. The values are CBOR arrays that begin with the format's version, 2:
 
@@ -61,70 +61,60 @@ TOKENS = "tokens"
 
 
 def config_key(num: int) -> str:
-    """Return the key under which the history keeps configuration `num`. The number has leading zeros, so that the keys sort
-    like the numbers."""
+    """Return the key of configuration `num` in the history. Leading zeros make the keys sort like the numbers."""
     return f"config/{num:015d}"
 
 
 def request_key(request: bytes) -> str:
-    """Return the key of the record that holds the outcome of the change with the request id `request`."""
+    """Return the key of a request's outcome."""
     return f"request/{request.hex()}"
 
 
 def addresses_key(gid: int) -> str:
-    """Return the key of the record that holds the addresses and the identity of the group `gid`."""
+    """Return the key of a group's addresses and identity."""
     return f"addresses/{gid:010d}"
 
 
 class Cancel(IntEnum):
-    """This says whether a change of the configuration is cancelled, and by whom: by nobody, by a controller, by an
-    operator, or by an operator who accepts the loss of writes. The value that is stored with a change can only move
-    forward in this order."""
+    """The ways in which a change can be cancelled. A change's stored value can only rise."""
 
     NO = 0
     SILENCE = 1
-    """A controller has cancelled the change on its own, because a shard's new group did not accept the shard for too long,
-    or because a group has lost its data. The shards are handled as after an operator's cancel (`YES`)."""
+    """By a controller, because a target took no shard for too long or a group has lost its data. It acts like `YES`."""
     YES = 2
-    """An operator has cancelled the change. Each shard returns to its old group, unless its new group already serves it."""
+    """By an operator. Each shard returns to its source, unless its target serves it already."""
     ACCEPT_LOSS = 3
-    """An operator has cancelled the change, and accepts the loss of writes. A shard returns to its old group even if its
-    new group does not answer and may have served it. Whatever was written there is lost."""
+    """By an operator. A shard returns even if its silent target may have served it. What was written there is lost."""
 
 
 class Change(NamedTuple):
-    """This is a change of the configuration as the controllers store it, under the key `next`, from the moment at which
-    it begins. It has everything that another controller needs to finish the change."""
+    """A posted change, as in the record `next`: everything that another controller needs to finish it."""
 
     config: ShardConfig
-    """This is the configuration that the change leads to. Its number is also the number of the change."""
+    """The configuration that the change leads to."""
     request: bytes = b""
-    """This is the id of the client's request, under which the outcome will be stored. If it is empty, none is stored."""
+    """The request id, under which the outcome will be stored. If it is empty, none is stored."""
     nonce: bytes = b""
-    """These bytes are unique to one write of one controller. After a lost reply, they tell that controller whether the
-    stored change is its own."""
+    """Bytes unique to one post. After a lost reply, they tell a controller whether the stored change is its own."""
     time_ms: int = 0
-    """The change began at this time, in milliseconds since 1970."""
+    """The time at which the change began, in milliseconds since 1970."""
     installs: frozenset[int] = frozenset()
-    """The new groups may already serve these shards, because an INSTALL command may have been sent for them. A cancel must
-    ask the new group before it returns such a shard to the old one."""
+    """The shards for which an INSTALL may have been sent. A cancel must ask the target before it takes one back."""
     cancelled: Cancel = Cancel.NO
-    """This says whether the change is cancelled, and by whom."""
+    """Whether the change is cancelled, and by whom."""
 
 
 class ChangeOutcome(NamedTuple):
-    """This is how a request for a change has ended. It is stored, so that a repeat of the request gets the same answer."""
+    """The result of a request for a change. It is stored, so that a repeat gets the same answer."""
 
     num: int
-    """This is the number of the configuration that the change ended with, or 0 if the change never began."""
+    """The number of the configuration that the change ended with, or 0 if it never began."""
     cancelled: str = ""
-    """This text says why the change was cancelled or refused. It is empty if the change succeeded."""
+    """The reason why the change was cancelled or refused. Empty if it succeeded."""
 
 
 class CleanupTask(NamedTuple):
-    """A cleanup task is a command that the group `gid` must still get about one shard, after change `num`. Usually the
-    group must delete its copy of the shard. With `keep`, the shard did not move after all, and the group must serve it
-    again."""
+    """A command that group `gid` must still get after change `num`: to delete its copy of a shard, or to `keep` it."""
 
     gid: int
     shard: int
@@ -133,16 +123,17 @@ class CleanupTask(NamedTuple):
 
 
 class Cleanup(NamedTuple):
-    """This record says how far the controllers are with deleting moved shards at their old groups. The changes up to `num`
-    are cleaned up, except for `tasks`. A shard may have one task for each change, and none of them replaces another."""
+    """The record `cleaned`: the changes up to `num` are cleaned up, except for `tasks`.
+
+    A shard may have one task for each change, and none of them replaces another.
+    """
 
     num: int
     tasks: frozenset[CleanupTask]
 
 
 def unpack_record(value: bytes, fields: int) -> list[Any]:
-    """Decode a stored record, and return its fields without the leading format version. Raises `CodecError` if the record
-    has another format version, or does not have exactly this number of `fields`."""
+    """Return a record's fields without its format version. Raises `CodecError` for another version or count."""
     row = array(loads_stored(value))
     if row[:1] != [FORMAT]:
         raise CodecError(f"a record has format {(row or [None])[0]!r:.20}; this program knows format {FORMAT}")
@@ -151,8 +142,7 @@ def unpack_record(value: bytes, fields: int) -> list[Any]:
 
 @lru_cache(maxsize=4)
 def _parsed(text: str) -> ShardConfig:
-    """Parse a configuration from its JSON text. The result is cached, because the controllers read the same configuration
-    for each peer that calls them, and for each group of a change."""
+    """Parse a configuration, with a cache: the same one is read for each calling peer, and each group of a change."""
     return ShardConfig.from_json(text)
 
 
@@ -164,16 +154,14 @@ def _config(text: Any) -> ShardConfig:
 
 
 def pack_change(change: Change) -> bytes:
-    """Encode a change of the configuration for the controllers' store, where the latest change is kept under the key
-    `next`."""
+    """Encode the record `next`."""
     config, request, nonce, time_ms, installs, cancelled = change
     return dumps([FORMAT, config.to_json(), request, nonce, time_ms, sorted(installs), int(cancelled)])
 
 
 @lru_cache(maxsize=2)
 def unpack_change(value: bytes) -> Change:
-    """Decode the latest change of the configuration from the value that the controllers store under the key `next`.
-    Raises `CodecError` if it is malformed."""
+    """Decode the record `next`. Raises `CodecError` if it is malformed."""
     text, request, nonce, time_ms, installs, cancelled = unpack_record(value, 6)
     shards = frozenset(checked_shard(shard) for shard in array(installs))
     return Change(
@@ -182,35 +170,33 @@ def unpack_change(value: bytes) -> Change:
 
 
 def pack_config(config: ShardConfig) -> bytes:
-    """Encode the configuration that is in force as the value of the record `current`."""
+    """Encode the record `current`."""
     return dumps([FORMAT, config.to_json()])
 
 
 def unpack_config(value: bytes) -> ShardConfig:
-    """Decode the value of the record `current` into a configuration. Raises `CodecError` if it is malformed."""
+    """Decode the record `current`. Raises `CodecError` if it is malformed."""
     return _config(unpack_record(value, 1)[0])
 
 
 def pack_past(past: PastConfig) -> bytes:
-    """Encode an entry of the history of configurations as the value of the record `config/<num>`."""
+    """Encode a record `config/<num>`."""
     return dumps([FORMAT, past.config.to_json(), past.request, past.begun_ms, past.in_force_ms])
 
 
 def unpack_past(value: bytes) -> PastConfig:
-    """Decode the value of a record `config/<num>` into an entry of the history of configurations. Raises `CodecError` if it
-    is malformed."""
+    """Decode a record `config/<num>`. Raises `CodecError` if it is malformed."""
     text, request, time_ms, end_ms = unpack_record(value, 4)
     return PastConfig(_config(text), request, time_ms, end_ms)
 
 
 def pack_outcome(outcome: ChangeOutcome) -> bytes:
-    """Encode how a request for a change has ended, as the value of the record `request/<hex id>`."""
+    """Encode a record `request/<hex id>`."""
     return dumps([FORMAT, outcome.num, outcome.cancelled] if outcome.cancelled else [FORMAT, outcome.num])
 
 
 def unpack_outcome(value: bytes) -> ChangeOutcome:
-    """Decode the value of a record `request/<hex id>` into the outcome of that request. Raises `CodecError` if it is
-    malformed."""
+    """Decode a record `request/<hex id>`. Raises `CodecError` if it is malformed."""
     if len(array(loads_stored(value))) == 2:
         return ChangeOutcome(checked_int(unpack_record(value, 1)[0], 0, MAX_NUM, "a number"))
     num, why = unpack_record(value, 2)
@@ -220,13 +206,12 @@ def unpack_outcome(value: bytes) -> ChangeOutcome:
 
 
 def pack_cleanup(cleanup: Cleanup) -> bytes:
-    """Encode how far moved shards are deleted at their old groups, as the value of the record `cleaned`."""
+    """Encode the record `cleaned`."""
     return dumps([FORMAT, cleanup.num, [list(task) for task in sorted(cleanup.tasks)]])
 
 
 def unpack_cleanup(value: bytes) -> Cleanup:
-    """Decode the value of the record `cleaned`, which says how far moved shards are deleted at their old groups. Raises
-    `CodecError` if it is malformed."""
+    """Decode the record `cleaned`. Raises `CodecError` if it is malformed."""
     num, rows = unpack_record(value, 2)
     tasks = set()
     for row in array(rows):
@@ -238,26 +223,22 @@ def unpack_cleanup(value: bytes) -> Cleanup:
 
 
 def pack_grants(grants: Iterable[Grant]) -> bytes:
-    """Encode the access tokens that the cluster accepts, sorted by name, as the value of the record `tokens`."""
+    """Encode the record `tokens`, sorted by name."""
     return dumps([FORMAT, [list(grant) for grant in sorted(grants)]])
 
 
 def unpack_grants(value: bytes) -> tuple[Grant, ...]:
-    """Decode the value of the record `tokens` into the access tokens that the cluster accepts. Raises `CodecError` if it is
-    malformed."""
+    """Decode the record `tokens`. Raises `CodecError` if it is malformed."""
     return checked_grants(unpack_record(value, 1)[0])
 
 
 def pack_addresses(addresses: dict[str, str], cluster: bytes, identity: int = 0) -> bytes:
-    """Encode a group's addresses, {peer name: address}, as the value of the record `addresses/<gid>`. The record also has
-    the id of the cluster that wrote it, and the group's identity unless that is 0."""
+    """Encode a record `addresses/<gid>`, with the id of the `cluster` that writes it. An identity of 0 is left out."""
     return dumps([FORMAT, dict(sorted(addresses.items())), cluster, *([identity] if identity else [])])
 
 
 def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, str], int]:
-    """Decode what the controllers store about a group under the key `addresses/<gid>`. Returns the group's addresses by
-    peer name, and its identity (0 if it has none). A group's identity is a random number that tells it from another group
-    that was started with the same group number.
+    """Decode a record `addresses/<gid>` to {peer name: address} and the group's identity, 0 if it has none.
 
     Returns no addresses and 0 if `value` is None, or if the record was written by a cluster with another id than
     `cluster`, as in a restored copy. With `cluster=None`, the id is not checked. Raises `CodecError` if the value is
@@ -276,23 +257,22 @@ def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, 
 # --- the stores ------------------------------------------------------------------------------------------------------
 
 BUSY_S = 0.01
-"""If the leader cannot take a read of a record, because too many reads wait already, it tries again after this many
-seconds. Failing instead would make a running change start again."""
+"""The pause before a read is retried because too many reads wait. Failing would make a running change start again."""
 
 
 class ConfigStore(Protocol):
-    """The controllers keep their records in a store with this interface. It must be linearizable, and offer a get and a
-    conditional put. Both calls may be repeated."""
+    """A linearizable store for the records, with a get and a conditional put. Both calls may be repeated."""
 
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
-        """Return the value and the version of `key`. Raises `NoKey` if it does not exist, and `Unavailable` if the store
-        cannot answer. With `newest=False`, the store need not confirm with a Raft majority that it is up to date. The
-        read is then cheaper and may be stale, but it is never older than the previous read through this object."""
+        """Return the value and version of `key`. Raises `NoKey`, or `Unavailable` if the store cannot answer.
+
+        With `newest=False`, no majority need confirm the read. It is then cheaper and may be stale, but it is never older
+        than the previous read through this object.
+        """
         ...
 
     async def put(self, key: str, value: bytes, version: int) -> int:
-        """Store the value if the key has this `version`, and return the new version. Version 0 means that the key must not
-        exist.
+        """Store the value if the key has this `version` (0 if it must not exist), and return the new version.
 
         If it raises `VersionMismatch`, `NoKey` or `Unavailable`, nothing was written. If it raises `Maybe`, the outcome is
         unknown, and the caller must read the key again.
@@ -301,34 +281,32 @@ class ConfigStore(Protocol):
 
 
 class RemoteStore:
-    """This `ConfigStore` reaches a key/value server or Raft group over the network, through `client`. Its calls have no
-    deadline, because a controller can do nothing without its store."""
+    """A `ConfigStore` over the network. Its calls have no deadline: a controller can do nothing without its store."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
-        """Return the value and the version of `key`, or raise `NoKey`. This waits until the server answers, and always
-        reads the newest value, whatever `newest` says."""
+        """Read as `ConfigStore.get` does, but always the newest value. Wait until the server answers."""
         return await self._client.get(key, deadline_s=None)
 
     async def put(self, key: str, value: bytes, version: int) -> int:
-        """Store the value if the key has this `version` (0 for a new key), and return the new version. This waits until the
-        server answers. `ConfigStore.put` lists the errors."""
+        """Write as `ConfigStore.put` does. Wait until the server answers."""
         return await self._client.put(key, value, version, deadline_s=None)
 
 
 class LocalStore:
-    """This `ConfigStore` uses the Raft group of the peer that the controller runs on, without a network client in between.
-    Writes, and reads of the newest value, raise `Unavailable` if this peer does not lead."""
+    """A `ConfigStore` in the Raft group of the controller's own peer.
+
+    Writes, and reads of the newest value, raise `Unavailable` if this peer does not lead.
+    """
 
     def __init__(self, group: ReplicatedStateMachine, machine: VersionedMachine) -> None:
         self._group = group
         self._machine = machine
 
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
-        """Return the value and the version of `key`, or raise `NoKey`. With `newest`, this peer first confirms that it
-        still leads, and raises `Unavailable` if it does not. Otherwise it reads its own state at once."""
+        """Read as `ConfigStore.get` does. With `newest`, first confirm that this peer still leads."""
         args = [key.encode()]
         while True:
             answer = _Answer()
@@ -348,9 +326,7 @@ class LocalStore:
         return row
 
     async def put(self, key: str, value: bytes, version: int) -> int:
-        """Commit a write of the value through Raft if the key has this `version` (0 for a new key), and return the new
-        version. `ConfigStore.put` lists the errors. The write is proposed only once, so it needs no session to filter
-        duplicates."""
+        """Write as `ConfigStore.put` does. The write is proposed only once, so it needs no session."""
         operation = own(encode_command(Put(key.encode(), value, version)))
         answer = _Answer()
         self._group.submit(operation, answer.set)
@@ -367,8 +343,7 @@ class LocalStore:
 
 
 class _Answer:
-    """This lets an async task wait for one result that a callback delivers: the callback calls `set`, and the task awaits
-    `wait`."""
+    """One result, which a callback sets and a task waits for."""
 
     def __init__(self) -> None:
         self._event = trio.Event()

@@ -1,7 +1,4 @@
-"""The controller changes the configuration, and moves the shards between groups (MIT 6.5840 lab 5, parts A to C).
-
-The *configuration* says which group owns each shard. A *change*, such as a join, a leave or a move, leads to the next
-configuration, and has the same number. A shard moves from its *source* group to its *target* group.
+"""The controller, which changes the configuration and moves the shards (MIT 6.5840 lab 5, parts A to C).
 
 A change has these steps:
 
@@ -79,42 +76,38 @@ RECORD = remote_step("config.record", "a configuration goes into the history")
 ENFORCE = remote_step("config.current", "a configuration comes into force")
 
 CONFIRM_GROUP_S = 0.5
-"""Before a group joins, the controller waits this many seconds for a peer at the given addresses to confirm that it belongs
-to that group. If none answers, the join goes on."""
+"""The wait for a peer to confirm that it belongs to a joining group. If none answers, the join goes on."""
 
 
 class NotRunning(Refused):
-    """A cancel raises this if no change is running, or if the running change is not the one to be cancelled."""
+    """The change that was to be cancelled does not run."""
 
 
 class Status(NamedTuple):
-    """The status tells an operator how far the running change of the configuration and the cleanup of old shards are."""
+    """The progress of the running change and of the cleanup, for operators."""
 
     current: int
-    """This is the number of the configuration that is in force."""
+    """The number of the configuration in force."""
     next: int
-    """This is the number of the configuration that the running change leads to. It equals `current` if no change runs."""
+    """The number of the running change, or `current` if none runs."""
     cleaned: int
-    """The changes up to this number are cleaned up: their moved shards are deleted at the old groups, except for the shards
-    that `left` counts."""
+    """The number up to which the changes are cleaned up, except for `left`."""
     steps: tuple[MoveStep, ...]
-    """This says for each moving shard which step of its move it is at, and which group it waits for."""
+    """The step and the group that each moving shard waits for."""
     trouble: str
-    """This text tells the operator why the running change makes no progress. It is empty if no problem is known."""
+    """The reason why the running change makes no progress, if one is known."""
     cancelled: bool
-    """This is true if the running change was cancelled, and is now returning shards to their old groups."""
+    """Whether the running change is cancelled, and is returning shards to their sources."""
     left: dict[int, int]
-    """This counts, by group number, the shards that the group must still be told to delete or to serve again."""
+    """The number of shards that each group must still be told to delete or to keep."""
     copies: Mapping[int, CopyProgress]
-    """This has the progress of each shard whose move has begun in the running change, by shard number."""
+    """The progress of each shard whose move has begun in the running change."""
     fallbacks: int
-    """This counts how often this controller had to freeze a large shard for its copy, instead of copying it while clients
-    could still use it."""
+    """The number of this controller's live copies that have fallen back."""
 
 
 class Controller:
-    """A controller changes the cluster's configuration, and moves the shards accordingly. It keeps everything that must
-    survive a crash in `store`, so another controller on the same store can finish its work.
+    """The worker that makes changes. All that must survive a crash is in `store`, so another one can finish its work.
 
     * `group_of(gid, addresses)` returns a client of a shard group.
     * `nonce` is random bytes that no other controller has. With them, the controller recognizes its own changes in the
@@ -151,7 +144,7 @@ class Controller:
         warn: Callable[[str], None] = lambda line: None,
     ) -> None:
         self.records = Records(store, shards)
-        """The controller reads and writes its stored records, such as the current configuration, through this object."""
+        """The records in `store`."""
         self.directory = GroupDirectory(self.records, group_of, nonce, cluster, level, repairs)
         self.cleaner = Cleaner(self.records, self.directory, repairs)
         self._renewed = renewed
@@ -167,17 +160,14 @@ class Controller:
         self._progress = ChangeProgress(warn)
         self._posts = 0
         self._change_scope = trio.CancelScope()
-        """This scope surrounds the attempt at a change that this controller is making. Cancelling it ends the attempt, and
-        the controller then reads from the store how to go on."""
+        """The scope of the present attempt. If it is cancelled, the controller reads from the store how to go on."""
         self._causes: dict[int, str] = {}
-        """If this controller has cancelled a change on its own, this maps the number of the last such change to the
-        reason."""
+        """The last change that this controller has cancelled on its own, as {num: reason}."""
 
     # --- step 1: plan a change, and post it ---------------------------------------------------------------------------
 
     async def init_config(self, groups: Mapping[int, Sequence[str]], request: bytes = b"") -> int:
-        """Make the cluster's first configuration, in which these groups own all shards. The shards are created empty.
-        `groups` maps each group number to the addresses of its peers, and `request` is the request id.
+        """Make the first configuration, in which `groups`, {gid: addresses}, own all shards. These are created empty.
 
         If a configuration exists already, or another controller makes one first, nothing changes. Returns the number of the
         current configuration.
@@ -188,8 +178,7 @@ class Controller:
         return await self.join(groups, request, only_first=True)
 
     async def join(self, groups: Mapping[int, Sequence[str]], request: bytes = b"", *, only_first: bool = False) -> int:
-        """Add groups to the configuration, and move shards to them until the groups are balanced. `groups` maps each group
-        number to the addresses of its peers. With `only_first`, nothing changes if a configuration exists already.
+        """Add `groups`, {gid: addresses}, and rebalance. With `only_first`, change nothing if a configuration exists.
 
         Returns the number of the new configuration. A repeated call with the same `request` id gives the stored outcome of
         the first. Raises `Refused`, for example if a group is a member already.
@@ -202,8 +191,7 @@ class Controller:
         return await self._change(make, request, groups)
 
     async def leave(self, gids: Sequence[int], request: bytes = b"") -> int:
-        """Remove groups from the configuration, and move their shards to the remaining groups. Returns the number of the
-        new configuration.
+        """Remove groups, move their shards to the remaining ones, and return the number of the new configuration.
 
         Raises `Refused` for a group that is not a member, and for the last group while it holds keys. If a key is written
         to the last group just after that check, the change is cancelled, and both the group and the key stay.
@@ -211,8 +199,10 @@ class Controller:
         return await self._change(lambda config: config.leave(list(gids)), request)
 
     async def move(self, shard: int, gid: int, request: bytes = b"") -> int:
-        """Give one shard to the group `gid`, without rebalancing the others. Returns the number of the new configuration.
-        Raises `Refused`, for example if the group is not a member."""
+        """Give one shard to the group `gid` without rebalancing, and return the number of the new configuration.
+
+        Raises `Refused`, for example if the group is not a member.
+        """
         return await self._change(lambda config: config.move(shard, gid), request)
 
     async def _change(
@@ -221,13 +211,11 @@ class Controller:
         request: bytes,
         new_groups: Mapping[int, Sequence[str]] = MappingProxyType({}),
     ) -> int:
-        """Make a change of the configuration, such as a join, from beginning to end, and return the number of the new
-        configuration.
+        """Make a change from beginning to end, and return the number of the new configuration.
 
-        `request` is the client's random id, by which a repeated request gets the first one's outcome. `make` computes the
-        new configuration from the current one, or returns None if nothing is to change. If another controller stores its
-        change first, `make` is called again with the result of that change. `new_groups` has the addresses of the groups
-        that join; later their peers report the addresses themselves.
+        `make` computes that from the current one, or returns None if nothing is to change. If another controller posts
+        first, `make` is called again with its result. `new_groups` has the addresses of the joining groups; later their
+        peers report them.
         """
         while True:
             state = await self.init_controller()
@@ -251,9 +239,7 @@ class Controller:
                     raise Maybe(f"change {new.num} has begun, and some controller will finish it: {error}") from error
 
     async def _post(self, state: ConfigState, new: ShardConfig, request: bytes) -> ConfigState | None:
-        """Begin the change to the configuration `new`: check the groups that join, and store the change so that any
-        controller can finish it. `state` is what was last read from the controllers' store, and `request` is the id of
-        the client's request.
+        """Check the joining groups, and post the change to `new`.
 
         Returns `state` with this change added, or None if another change was stored since `state` was read. Raises
         `Refused` if the change is not possible.
@@ -268,12 +254,9 @@ class Controller:
         return await self._put_next(state, Change(new, request))
 
     async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
-        """Store `change` as the running change of the configuration, under the key `next`. The write succeeds only if
-        nobody has written that key since `state` was read from the store. Returns `state` with this change added, or None
-        if the change was not stored.
+        """Write the record `next` unless it has changed since `state`. Return the new state, or None if not written.
 
-        The stored value includes bytes that are unique to this write. If the reply is lost, the key is read again, and
-        those bytes show whether the write took effect.
+        If the reply is lost, the nonce in the record shows whether the write took effect.
         """
         for gid in sorted(change.config.groups.keys() - state.current.groups.keys()):
             await self.directory.forget_identity(gid)
@@ -294,8 +277,7 @@ class Controller:
     # --- steps 2 to 5: carry out a posted change ----------------------------------------------------------------------
 
     async def init_controller(self) -> ConfigState:
-        """Finish the change that another controller has left unfinished, if there is one. Returns the stored state
-        afterwards, in which another controller may already have begun the next change."""
+        """Finish the running change, if any. Return the state afterwards, in which the next one may already run."""
         state = await self.read_state()
         if state.running is not None:
             await self._finish(state)
@@ -303,8 +285,7 @@ class Controller:
         return state
 
     async def _finish(self, state: ConfigState) -> ChangeOutcome:
-        """Carry out the stored change of the configuration until it has ended, and return its outcome. `state` is what
-        was read from the controllers' store, and includes that change.
+        """Carry out the change that is posted in `state` until it has ended, and return its outcome.
 
         If the change is cancelled or a group gets new addresses, the store is read again and the work goes on from there.
         If another controller finishes the change first, its outcome is returned all the same.
@@ -343,8 +324,7 @@ class Controller:
         return _outcome(change, (await self.records.past(num)).config, self._causes)
 
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
-        """Make one attempt to finish a stored change: move its shards, add the result to the history, put the new
-        configuration in force, and clean up if this controller does that itself. Returns the outcome of the change."""
+        """Make one attempt at steps 2 to 5 of a posted change, and return its outcome."""
         old, num = state.current, change.config.num
         await self._require_no_retired(state, change)
         moves = await self._moves(old, change.config)
@@ -359,17 +339,14 @@ class Controller:
         return _outcome(change, decided, self._causes)
 
     async def _moves(self, old: ShardConfig, new: ShardConfig) -> list[Move]:
-        """Return a `Move` for each shard whose owner differs between the two configurations, with clients of both its
-        groups."""
+        """Return a `Move` for each shard whose owner differs between the two configurations."""
         moving = [s for s in range(len(new.shards)) if old.shards[s] != new.shards[s]]
         gids = {config.shards[s] for s in moving for config in (old, new)} - {0}
         groups = self.cleaner.groups = {gid: await self.directory.group(gid) for gid in sorted(gids)}
         return [Move(s, groups.get(old.shards[s]), groups.get(new.shards[s])) for s in moving]
 
     async def _move_shards(self, attempt: Attempt, old: ShardConfig, change: Change) -> set[int]:
-        """Call the method of `attempt` that moves the shards for this kind of `change`: a cancelled change, a repair
-        after a disaster, the cluster's first configuration, or an ordinary join, leave or move. `old` is the
-        configuration before the change. Returns the shards that stay at their old groups."""
+        """Call the method of `attempt` for this kind of change. Return the shards that stay at their sources."""
         if change.cancelled:
             return await attempt.cancelled(self.repairs())
         if self.repairs().of(change.config.num) is not None:
@@ -379,8 +356,7 @@ class Controller:
         return await attempt.usual()
 
     async def _record(self, change: Change, wanted: ShardConfig) -> ShardConfig:
-        """Store the result of a change: the configuration `wanted` in the history, and the outcome for the client that
-        asked.
+        """Store the configuration `wanted` in the history, and the outcome for the client.
 
         Returns the configuration that the history now has under this number. If another controller wrote that entry first,
         its configuration counts, and may differ from `wanted`. Call this before the configuration comes into force, so that
@@ -398,8 +374,7 @@ class Controller:
         return decided
 
     async def _put_in_force(self, state: ConfigState, config: ShardConfig) -> bool:
-        """Make `config` the current configuration, unless another controller has done so already. Returns True if `config`
-        is in force now, and False if a later configuration is."""
+        """Make `config` current, unless another controller has. Return False if a later configuration is in force."""
         current, version = state.current, state.current_version
         while current.num < config.num:
             ENFORCE.begin.reach()
@@ -412,10 +387,11 @@ class Controller:
     # --- what is checked before a post --------------------------------------------------------------------------------
 
     async def _plan(self, make: Callable[[ShardConfig], ShardConfig | None], old: ShardConfig) -> ShardConfig | None:
-        """Compute the next configuration as `make(old)`, and check that the change is allowed. Returns None if `make`
-        does, which means that nothing is to change. Raises `Refused` if the change is invalid, needs a lost group, would
-        leave keys without an owner, or would be a first configuration while the cluster's earlier data still has to be
-        brought back by `shardkv ctrl rebuild` or `shardkv restore`."""
+        """Return `make(old)` if that change is allowed. None means that nothing is to change.
+
+        Raises `Refused` if the change is invalid, needs a lost group, would leave keys without an owner, or would be the
+        first while a rebuild or a restore is pending.
+        """
         if not old.num and (pending := await self.pending_rebuild_or_restore()):
             raise Refused(PENDING_WORK_TEXT[pending])
         try:
@@ -441,11 +417,10 @@ class Controller:
                 raise Refused(f"group {gid} cannot leave: it is the last one, and holds keys")
 
     async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:
-        """Make the last preparations before an ordinary change from the configuration `old` to `new` is stored. For the
-        cluster's first change, raise `Refused` if a group holds shards of an earlier configuration.
+        """Prepare to post a change that is no repair. Raise `Refused` for a first one if a group holds earlier shards.
 
-        Repairs after a disaster are entered in a stored list before they begin. If such a repair never began, its entry
-        is removed here. Otherwise the new change could get the same number, and be mistaken for that repair.
+        A repair that was listed but never posted is removed. Otherwise the new change could get its number, and be
+        mistaken for it.
         """
         if not old.num and self._used_groups is not None:
             await require_unused_groups(new, await self.directory.groups(new), self._used_groups)
@@ -453,9 +428,10 @@ class Controller:
             await self.change_repairs(lambda repairs: repairs.until(old.num))
 
     async def _admit(self, gid: int) -> None:
-        """Check a group that is about to join. Raises `Refused` if the only servers that answer at its addresses belong
-        to another group, or if it cannot run at the cluster's feature level (the version of the rules by which peers
-        apply their logs). A group that does not answer may join, and its shards then wait for it."""
+        """Raise `Refused` if a joining group cannot run at the cluster's level, or only others answer at its addresses.
+
+        A group that does not answer may join, and its shards then wait for it.
+        """
         group = await self.directory.group(gid)
         attempt_s = CONFIRM_GROUP_S / max(1, len(group.addresses))
         try:
@@ -469,8 +445,7 @@ class Controller:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def current(self) -> tuple[ShardConfig, int]:
-        """Read the configuration that is in force, and the version of its record. A new cluster has configuration 0, which
-        has no groups."""
+        """Read the configuration in force and its record's version. A new cluster has number 0, without groups."""
         return await self.records.current()
 
     async def read_state(self) -> ConfigState:
@@ -478,8 +453,10 @@ class Controller:
         return await self.records.read_state()
 
     async def query(self, num: int | None = None) -> Routing:
-        """Return the current configuration, the next one while a change runs, and the addresses of their groups. With
-        `num`, return the past configuration of that number instead, or raise `NoKey` if there is none."""
+        """Return the current configuration, the next one while a change runs, and the addresses of their groups.
+
+        With `num`, return the past configuration of that number instead, or raise `NoKey`.
+        """
         state = await self.read_state()
         current, change = state.current, state.running
         following = None if change is None else change.config
@@ -490,8 +467,7 @@ class Controller:
         return Routing(current, following, addresses)
 
     async def history(self, first: int = 1, last: int | None = None) -> list[PastConfig]:
-        """Return the past configurations with the numbers `first` to `last`, the oldest first. If `last` is None, the list
-        ends with the current configuration. Numbers that a rebuild or a recovery skipped are left out."""
+        """Return the configurations `first` to `last` (None: the current one), without the numbers that repairs skipped."""
         current, _ = await self.current()  # after this read, the peer's own state has the whole history
         end = current.num if last is None else last
         return [
@@ -500,8 +476,7 @@ class Controller:
         ]
 
     async def status(self) -> Status:
-        """Report how far the running change is, which groups its shards wait for, and how many old shards are left to
-        delete."""
+        """Report the progress of the running change and of the cleanup."""
         state = await self.read_state()
         cleanup, _ = await self.cleaner.read_cleanup()
         change, num = state.running, state.current.num
@@ -513,11 +488,9 @@ class Controller:
         return Status(num, following, cleanup.num, steps, trouble, cancelled, left, copies, self._progress.fallbacks)
 
     async def pending_rebuild_or_restore(self) -> str:
-        """Return how these controllers must get their first configuration, if the cluster has had data before.
+        """Return "rebuild" or "restore" if the first configuration must come that way.
 
-        "rebuild" means that they must reconstruct it from the shards that the groups hold. "restore" means that the
-        restore of a backup must be finished. "" means that they have a configuration already, or that the cluster is new
-        and may begin with a join.
+        Returns "" if there is a configuration already, or if the cluster is new and may begin with a join.
         """
         if (await self.records.current(newest=False))[0].num:
             return ""
@@ -526,9 +499,7 @@ class Controller:
     # --- cancels ------------------------------------------------------------------------------------------------------
 
     async def cancel(self, wanted: Cancel = Cancel.YES, *, num: int | None = None) -> int:
-        """Mark the running change of the configuration as cancelled in the store, and return its number. With `num`, do
-        so only if the running change has that number. `wanted` says whether an operator or a controller cancels. With
-        `Cancel.ACCEPT_LOSS`, a shard returns to its old group even if its unreachable new group may have accepted writes.
+        """Mark the running change as cancelled, and return its number. With `num`, cancel only the change of that number.
 
         This does not wait: the controller that carries out the change then ends it, and `shardkv.ctrler.moves` says where
         each shard stays. Raises `NotRunning` if no such change runs.
@@ -551,12 +522,7 @@ class Controller:
         await self.cancel(Cancel.SILENCE, num=num)
 
     async def cancel_if_it_needs(self, state: ConfigState, gids: Collection[int]) -> bool:
-        """Cancel the running change of the configuration if it depends on one of the groups `gids`: such a group joins,
-        gets a shard or has to hand one over. Returns True if the change depends on one of them, and False if it does not
-        or no change runs.
-
-        `state` is what was last read from the controllers' store, and says which change runs.
-        """
+        """Cancel the change that runs in `state` if one of `gids` joins, or gets or gives a shard. Return whether so."""
         if (change := state.running) is None:
             return False
         old, new = state.current, change.config
@@ -575,21 +541,17 @@ class Controller:
     async def repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int] = frozenset()
     ) -> int:
-        """Repair the cluster after the loss of groups or of the controllers' data, by storing and carrying out a change
-        to `config`. Returns the number of the new configuration.
+        """Post and carry out a repair that leads to `config`, and return its number.
 
-        `repair` describes the repair for the history, and `request` is the id of the client's request. The call waits
-        until the operator's program has sent the shards in `copied` to their new groups. Raises `Maybe` if another change
-        came first, and `Refused` if this one is cancelled.
+        Waits until the operator's program has sent the shards in `copied`. Raises `Maybe` if another change came first,
+        and `Refused` if this one is cancelled.
         """
         return await self.finish_repair(await self.post_repair(repair, config, request, copied))
 
     async def post_repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int]
     ) -> ConfigState:
-        """Begin to repair the cluster after the loss of groups or of the controllers' data. This adds the description
-        `repair` to the stored list of repairs, and stores a change to the configuration `config` with the request id
-        `request`. Returns the stored state with that change, which the caller passes to `finish_repair`.
+        """Add `repair` to the record `repairs`, and post its change to `config`. Return the state for `finish_repair`.
 
         The change will wait until the operator's program has installed the shards in `copied`. All other shards must
         already be where `config` puts them. Raises `Maybe` if another change came first.
@@ -604,23 +566,21 @@ class Controller:
         return posted
 
     async def finish_repair(self, posted: ConfigState) -> int:
-        """Carry out a change that repairs the cluster after the loss of groups or of the controllers' data. `post_repair`
-        must have stored the change, and `posted` is what that call returned. Returns the number of the new configuration.
-        Raises `Refused` if the change is cancelled."""
+        """Carry out the repair from `post_repair`, and return its number. Raises `Refused` if it is cancelled."""
         return num_of(await self._finish(posted))
 
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
-        """Update the stored record of rebuilds, recoveries and retired groups to `change(old record)`. If the write fails
-        or its reply is lost, `change` is called again, possibly with its own result."""
+        """Replace the record `repairs` by `change(record)`. After a failed or unconfirmed write, `change` is called again.
+
+        It may then get its own result.
+        """
         await self.records.update(REPAIRS, lambda value: pack_repairs(change(unpack_repairs(value))))
 
     async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
-        """Cancel the running `change` and raise `ChangeOutdated` if the change depends on a retired group. A retired
-        group is a lost group that was given up forever. `state` is what was last read from the controllers' store.
+        """Cancel the running change and raise `ChangeOutdated` if it needs a retired group.
 
-        Retiring a group normally cancels such a change itself. This check covers a group that was retired after the
-        change was planned, but before it was stored. A change that rebuilds the controllers' lost configuration is
-        exempt: it waits for no group, and may assign shards to a lost one.
+        Retiring a group cancels such a change itself, unless that was planned but not yet posted. A rebuild is exempt: it
+        waits for no group, and may assign shards to a lost one.
         """
         repairs = self.repairs()
         repair = repairs.of(change.config.num)
@@ -631,9 +591,10 @@ class Controller:
 
 
 def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) -> ChangeOutcome:
-    """Work out what to tell the client of a change that has ended with the configuration `decided`. If that differs from
-    the configuration that was asked for, the change counts as cancelled. `causes` has the reasons that this controller
-    knows, by the number of the change."""
+    """Work out the outcome of a change. It counts as cancelled if `decided` is not the configuration that it asked for.
+
+    `causes` has the reasons that this controller knows, by the number of the change.
+    """
     asked, num = change.config, decided.num
     if decided == asked:
         return ChangeOutcome(num)

@@ -1,5 +1,4 @@
-"""This module copies shards from their old groups to their new ones. For each shard, a `CopyProgress` says which action
-comes next, and the copier does that action through the shard's `MoveCalls`.
+"""The copying of shards: a `CopyProgress` chooses each action, and the copier does it through `MoveCalls`.
 
 The rules of a copy are in `shardkv.ctrler.copy_progress`. This module has only the parts that wait: the calls, and the
 limits that all shards of a change share.
@@ -26,13 +25,11 @@ from shardkv.replies import ShardPage, ShardStatus
 from shardkv.shard_copy import is_live_position
 
 StatusOf = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
-"""A function of this type asks a group about one of its shards, to learn how large the shard is before it is copied. It
-returns None if the group cannot tell."""
+"""A function that asks a group for the size and state of a shard. It returns None if the group cannot tell."""
 
 
 class Copier:
-    """The copier copies the shards of one change of the configuration from their old groups to their new ones. It limits
-    how fast the copies run together, and how many bytes of shards are out of service at a time.
+    """The worker that copies the shards of one change, within the freeze limit and a shared limit on speed.
 
     `page_bytes` is the most that one call copies. `status_of(group, shard)` tells how large a shard is. Pass None for it
     if no clients use the old groups, so that sizes do not matter.
@@ -42,16 +39,12 @@ class Copier:
         self._status_of = status_of
         self._limit = FreezeLimit()
         self._page = Window(page_bytes, FIRST_PAGE_BYTES)
-        """This adapts the size of a page, the part of a shard that one call copies, to the speed of the copy. All shards
-        share it, because their pages wait behind each other."""
+        """The size of a page, adapted to the copy's speed. All shards share it, as their pages wait behind each other."""
         self._rest, self._live_rest = Throttle(), Throttle()
-        """These two throttles make copies pause when a group is busy with clients. One is for frozen shards and one for
-        shards that are still served, so that a frozen shard never pauses because of another shard's pages."""
+        """The pauses for busy groups. Live copies have their own, so that their pages never make a frozen shard pause."""
 
     async def run(self, copy: CopyProgress, calls: MoveCalls) -> None:
-        """Copy one shard from its old group to its new one, and return when the new group serves it. `copy` is a state
-        machine that says which step comes next, and `calls` makes the network calls for each step. Errors of `calls` pass
-        through."""
+        """Copy one shard, and return when its target serves it. Errors of `calls` pass through."""
         with ExitStack() as room:
             while copy.action is not Action.DONE:
                 await self._act(copy, calls, room)
@@ -93,13 +86,7 @@ class Copier:
                 assert_never(copy.action)
 
     async def _reserve(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
-        """Wait until a moving shard may be frozen, and reserve its bytes at its old and new group until `room` is closed.
-        To freeze a shard means that its old group stops serving it, so its clients wait until it has moved. To keep that
-        wait short, each group may send or receive only a limited number of frozen bytes at a time.
-
-        `copy` is the state machine of the shard's copy, and is told whether the reservation succeeded or timed out.
-        `calls` knows the two groups.
-        """
+        """Wait for the shard's share of the freeze limit, and hold it until `room` closes. Tell `copy` the result."""
         calls.waits_for_no_group()
         gids, size = (calls.source.gid, calls.target.gid), copy.room_bytes
         waits = copy.waits_for_room and not self._limit.has_room(gids, size)
@@ -113,9 +100,7 @@ class Copier:
         copy.reserved(waited=waits)
 
     async def _copy_pages(self, copy: CopyProgress, calls: MoveCalls) -> None:
-        """Copy one or more pages of the shard from its old group to its new one, until `copy`, the state machine of this
-        shard's copy, says to stop. A page is the part of a moving shard that one call copies. `calls` makes the network
-        calls. The next page is read while the previous one is being sent."""
+        """Copy pages until `copy` says to stop. Read the next page while the previous one is being sent."""
         pages, taken = trio.open_memory_channel[tuple[ShardPage, float]](0)
         both = trio.CancelScope()
 
@@ -161,9 +146,7 @@ class Copier:
             copy.page_sent(page, reply.position, reply.staged, self._page.size_bytes)
 
     async def _throttle(self, copy: CopyProgress, calls: MoveCalls) -> Throttle | None:
-        """Wait before the next page of a shard's copy is sent, so that busy groups have time for their clients and for
-        more urgent copies. A page is the part of a moving shard that one call copies. `copy` tracks this shard's copy,
-        and `calls` knows its two groups.
+        """Wait before a page is sent, so that busy groups have time for their clients and for more urgent copies.
 
         Returns the `Throttle` that paces this copy, or None if the page is not paced. If a group then says that it is
         busy, the caller reports the sent page to that throttle, which delays the next one.
@@ -182,9 +165,7 @@ class Copier:
 
 
 def _target_is_at(copy: CopyProgress, position: bytes | None) -> None:
-    """Pass a reply of a moving shard's new group on to `copy`, the state machine that tracks the shard's copy. `position`
-    marks how much of the shard the group has received. None means that the group already serves the shard, which ends the
-    copy."""
+    """Tell `copy` the target's position. None means that the target serves the shard, which ends the copy."""
     if position is None:
         copy.installed()
     else:

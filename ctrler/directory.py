@@ -1,9 +1,4 @@
-"""This module keeps track of where each group's peers listen, and makes the clients with which the controllers call the
-groups.
-
-The record `addresses/<gid>` has a group's addresses and its *identity*, a random number that tells the group from another
-one that was started with the same group number (`shardkv.ctrler.identities`).
-"""
+"""The groups' addresses and identities (the records `addresses/<gid>`), and the clients that are made from them."""
 
 from __future__ import annotations
 
@@ -38,18 +33,16 @@ from shardkv.replies import decode_reply, reason_of
 from shardkv.store.records import u16
 
 GroupOf = Callable[[int, tuple[str, ...]], ShardGroup]
-"""A function of this type returns a client of a group, given the group's number and the addresses of its peers."""
+"""A function that returns a client of a group, given its gid and the addresses of its peers."""
 
 
 def server_names(gid: int, count: int) -> tuple[str, ...]:
-    """Return the names of the first `count` peers of the group `gid`, such as "server-1-0". A configuration lists peers by
-    these names because, unlike addresses, they never change."""
+    """Name a group's first `count` peers, as in "server-1-0". Configurations list names, because addresses change."""
     return tuple(peer_name(gid, i) for i in range(count))
 
 
 def _merged(known: Mapping[str, str], reported: Mapping[str, str], removed: Callable[[int], bool]) -> dict[str, str]:
-    """Return a group's addresses, by peer name, after the `reported` ones are added to the `known` ones. A known peer is
-    dropped if `removed(its number)` is true.
+    """Add the `reported` addresses to the `known` ones. Drop a known peer if `removed(its number)` is true.
 
     The result has at most `MAX_SERVERS` entries, because the command that moves a shard to this group cannot carry more
     addresses. If there are more, some belong to removed peers. So the unreported peers with the lowest numbers are
@@ -61,13 +54,10 @@ def _merged(known: Mapping[str, str], reported: Mapping[str, str], removed: Call
 
 
 class GroupDirectory:
-    """The directory stores the addresses and the identity of each group, and makes the clients with which the controller
-    calls the groups. An identity is a random number that tells a group from another one with the same group number.
+    """The keeper of each group's addresses and identity, and the maker of its clients.
 
-    `records` is the controllers' store, and `group_of(gid, addresses)` makes a plain client. `nonce` is random bytes from
-    which new identities are derived, and `cluster` is the cluster's id. `level()` returns the cluster's feature level,
-    which says whether identities are in use. `repairs()` returns what is stored about disasters, such as the groups that
-    were given up.
+    `group_of` makes a plain client, and new identities are derived from the random `nonce`. `Controller` describes the
+    other arguments.
     """
 
     def __init__(
@@ -87,28 +77,21 @@ class GroupDirectory:
         self._repairs = repairs
         self._proposals = 0
         self._locked: set[int] = set()
-        """These are the groups whose stored addresses a task has locked with `lock_addresses`."""
+        """The groups that a task has locked with `lock_addresses`."""
 
     async def addresses(self, gid: int) -> dict[str, str]:
-        """Return the stored addresses of the group `gid`, as {peer name: address}. The result is empty if none are
-        known."""
+        """Return a group's stored {peer name: address}, which is empty if none are known."""
         return (await self._read_group(gid))[0]
 
     async def _read_group(self, gid: int, *, newest: bool = False) -> tuple[dict[str, str], int, int]:
-        """Read what the controllers have stored about the group `gid`. Returns its addresses by peer name, its identity
-        (0 if it has none), and the version of the stored value, for a conditional write. A group's identity is a random
-        number that tells it from another group that was started with the same group number. Unless `newest` is true, the
-        read is cheap but may be slightly stale."""
+        """Return a group's addresses, its identity or 0, and the record's version. Without `newest`, they may be stale."""
         value, version = await self._records.get(addresses_key(gid), newest=newest)
         return *unpack_group(value, self._cluster), version
 
     async def group(self, gid: int) -> ShardGroup:
-        """Return a client of the group `gid`, at its stored addresses. A group that was given up forever gets a stand-in,
-        which sends nothing.
+        """Return a client that calls the stored addresses, and adds the epoch and the identity where they are needed.
 
-        The client adds two numbers to the commands that need them. The controllers' generation number (epoch) lets the
-        group refuse controllers that were replaced. The group's random identity lets another group with the same `gid`
-        see that a command is not meant for it.
+        A retired group gets a stand-in, which sends nothing.
         """
         addresses, identity, _ = await self._read_group(gid)
         group, repairs = self.group_at(gid, tuple(addresses.values())), self._repairs()
@@ -119,9 +102,7 @@ class GroupDirectory:
         return GroupWithIdentity(group, repairs.epoch, identity, partial(self.identify, gid))
 
     def group_at(self, gid: int, addresses: tuple[str, ...]) -> ShardGroup:
-        """Return a plain client of the group `gid` at these addresses. Unlike the client from `group`, it sends commands
-        unchanged, without the numbers by which a group detects outdated controllers and commands for another group. If
-        there are no addresses, all its calls time out."""
+        """Return a plain client, which adds neither epoch nor identity. Without addresses, all its calls time out."""
         return self._group_of(gid, addresses) if addresses else UnreachableGroup(gid)
 
     async def groups(self, config: ShardConfig) -> list[ShardGroup]:
@@ -129,9 +110,10 @@ class GroupDirectory:
         return [await self.group(gid) for gid in sorted(config.groups)]
 
     async def identify(self, gid: int, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> int:
-        """Return the identity of the group `gid`: the random number that tells it from another group with the same number.
-        If none is stored, offer a new one to the group at the stored addresses, and store the identity that the group
-        replies with. Raises `NoIdentity` if the group refuses, and `Unavailable` if it does not answer."""
+        """Return a group's identity. If none is stored, offer the group a new one, and store the one that it replies with.
+
+        Raises `NoIdentity` if the group refuses, and `Unavailable` if it does not answer.
+        """
         while True:
             addresses, identity, version = await self._read_group(gid)
             if identity:
@@ -148,20 +130,17 @@ class GroupDirectory:
                 return identity
 
     async def groups_without_identity(self) -> list[int]:
-        """Return the numbers of the groups in the current configuration for which no identity is stored yet. A group's
-        identity is a random number that tells it from another group that was started with the same group number. Lost
-        groups are left out. The list is empty if the cluster has not been upgraded to a feature level that has
-        identities."""
+        """Return the members that are not lost and have no stored identity; none if the level has no identities."""
         if self._level() < features.IDENTITIES:
             return []
         members = (await self._records.current(newest=False))[0].groups.keys() - self._repairs().lost
         return [gid for gid in sorted(members) if not (await self._read_group(gid))[1]]
 
     async def forget_identity(self, gid: int) -> None:
-        """Remove the identity that is stored for the number `gid`, before a group joins with that number. A group's
-        identity is a random number that tells it from another group that was started with the same group number. The
-        stored one belongs to an earlier group that has left, and would lock out the new one. Nothing changes if `gid` is
-        in the configuration already."""
+        """Remove the stored identity before a group joins as `gid`, unless `gid` is a member already.
+
+        It belongs to an earlier group that has left, and would lock out the new one.
+        """
         while self._level() >= features.IDENTITIES:
             addresses, identity, version = await self._read_group(gid)
             # If it is a member, another controller has made the join first.
@@ -175,9 +154,10 @@ class GroupDirectory:
         return await self._records.try_put(addresses_key(gid), value, version) is not None
 
     async def store_join_addresses(self, gid: int, addresses: Sequence[str]) -> None:
-        """Store the addresses that an operator has given for the group `gid` in a request to add it to the cluster. If
-        the group's peers have already reported all these addresses themselves, the reported peer names are kept. Call
-        this inside `lock_addresses`, so that no report is stored in between."""
+        """Store the addresses in a request to join. If peers have reported them all, keep the reported names.
+
+        Call this inside `lock_addresses`, so that no report is stored in between.
+        """
         # The names that peers have reported are better than those made up here, because members may have come and gone.
         # But if those peers are at other addresses, they may belong to another group with this number.
         known, identity, _ = await self._read_group(gid)
@@ -188,13 +168,10 @@ class GroupDirectory:
             await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
 
     async def _forget_other_groups_peers(self, gid: int, known: Mapping[str, str], named: Sequence[str]) -> None:
-        """Remove the stored addresses of peers that do not belong to the group which is joining under the number `gid`.
-        While that number was unused, peers of two different groups may have reported their addresses under it.
+        """Remove the `known` peers whose identity is not that of a peer `named` in the request to join.
 
-        `known` is the stored {peer name: address}, and `named` are the addresses in the request to join. Each known peer
-        is asked for its group's identity, a random number that differs between the two groups. A peer is removed if its
-        answer matches that of no named peer. Peers that do not answer are kept, and nothing is removed if no named peer
-        has an identity.
+        While the number was unused, two groups may have reported under it. Peers that do not answer are kept, and nothing
+        is removed if no named peer has an identity.
         """
         shown = await identities_of({at: self.group_at(gid, (at,)) for at in known.values()})
         own = {shown[at] for at in named if shown.get(at)}  # a peer without an identity may merely lag
@@ -210,24 +187,20 @@ class GroupDirectory:
         newest: bool = True,
         removed: Callable[[int], bool] = lambda peer: False,
     ) -> None:
-        """Update the stored addresses of the group `gid` with `addresses`, {peer name: address}, which some of its peers
-        have reported. A stored peer that is not in the report is forgotten if `removed(its peer number)` is true.
+        """Store the {peer name: address} that a group reports. Forget an unreported peer if `removed(its number)` is true.
 
-        The stored addresses are read first, and nothing is written if the report changes nothing. With `newest=False`
-        that read is cheaper, but may be slightly stale.
-
-        Another group may have been started with the same number by mistake, so the controllers store a random number for
-        each group, its identity. If the group is in the configuration and has an identity, the reported peers are asked
-        for theirs before a write. Raises `Refused` if none of them answers with the stored one.
+        Nothing is written if nothing changes. With `newest=False`, the read that decides this is cheaper, but may be
+        stale. Before a write for a member with an identity, raises `Refused` unless a reported peer shows that identity.
         """
         async with self.lock_addresses(gid):
             await self._report(gid, addresses, newest, removed)
 
     @asynccontextmanager
     async def lock_addresses(self, *gids: int) -> AsyncIterator[None]:
-        """Keep this controller's other tasks from storing addresses of these groups during the `async with` block. A
-        request to add groups uses this, so that no peer's report replaces the addresses in that request before the change
-        of the configuration is stored."""
+        """Keep this controller's other tasks from storing addresses of these groups during the block.
+
+        A join uses this, so that no report replaces its addresses before it is posted.
+        """
         while not self._locked.isdisjoint(gids):
             await trio.sleep(0.01)
         self._locked.update(gids)

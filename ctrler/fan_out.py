@@ -1,5 +1,4 @@
-"""These helpers do the same work for several groups or shards concurrently. They differ in how many run at a time, and in
-what happens after an error."""
+"""Concurrent work for several groups or shards. The helpers differ in how many run at a time, and in what an error does."""
 
 from __future__ import annotations
 
@@ -14,13 +13,11 @@ from shardkv.errors import Refused, Unavailable
 T = TypeVar("T")
 
 BATCHES_MAX = 16
-"""`in_batches` splits its groups into at most this many batches, which run one after another. So its total time does not
-grow with the number of groups."""
+"""The most batches of `in_batches`. So its total time does not grow with the number of groups."""
 
 
 async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Run `work(item)` for all items concurrently, and wait until all have ended. `work` must handle the errors that it
-    expects: any exception cancels the others, and is raised in an exception group."""
+    """Run `work` for all items concurrently. Any exception cancels the others, and is raised in an exception group."""
     async with trio.open_nursery() as nursery:
         for item in items:
             nursery.start_soon(work, item)
@@ -31,8 +28,10 @@ async def until_error(
     expected: tuple[type[Exception], ...],
     scope: trio.CancelScope | None = None,
 ) -> None:
-    """Run all tasks concurrently, until all have ended or one raises an `expected` error. That error cancels the other
-    tasks, and is raised by itself, not in an exception group. To end all tasks early without an error, cancel `scope`."""
+    """Run all tasks concurrently, until all have ended or one raises an `expected` error.
+
+    That error cancels the others, and is raised without an exception group. To end early without an error, cancel `scope`.
+    """
     errors: list[Exception] = []
     running = scope or trio.CancelScope()
 
@@ -50,8 +49,7 @@ async def until_error(
 
 
 async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Run `work(group)` for all groups concurrently, and let each run to its end. If any raised `Refused` or `Unavailable`,
-    then raise one `Refused` that lists all their messages."""
+    """Run `work` for all groups concurrently, each to its end. Join any `Refused` and `Unavailable` into one `Refused`."""
     problems: list[str] = []
 
     async def work_on(group: T) -> None:
@@ -66,9 +64,10 @@ async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]])
 
 
 async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Run `work(group)` for each group, in at most `BATCHES_MAX` batches. With few groups, they run one after another; with
-    many, the groups of a batch run concurrently. After an error, the current batch runs to its end, no other begins, and
-    the error of the earliest failed group is raised."""
+    """Run `work` for each group, in at most `BATCHES_MAX` consecutive batches of concurrent groups.
+
+    After an error, its batch runs to its end, no other begins, and the error of the earliest failed group is raised.
+    """
     errors: dict[int, Exception] = {}
 
     async def work_on(index: int) -> None:

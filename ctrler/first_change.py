@@ -1,5 +1,6 @@
-"""This module keeps controllers that have lost their data from treating the cluster as new. If they made a first
-configuration, they would create empty shards, and all existing keys would look missing.
+"""The checks that keep controllers which have lost their data from treating the cluster as new.
+
+If they made a first configuration, they would create empty shards, and all existing keys would look missing.
 
 So before the first change, the controllers check that no group has held shards. They know the groups that are to join, and
 the groups whose peers call them (`shardkv.peer.standing`). But all of those may be down. So the controllers also know from
@@ -31,57 +32,41 @@ from shardkv.replies import ShardStatus, statuses_of
 REBUILD_ADVICE = (
     "these controllers are new, and a first configuration would hide its keys, so run `shardkv ctrl rebuild`"
 )
-"""This text ends the refusal of a first configuration if some group has held shards before. It tells the operator to
-rebuild."""
+"""The end of the refusal of a first configuration, if a group has held shards."""
 UNLESS_COPYING = "if `shardkv up --from FOLDER` is filling this cluster, let it finish, or run it again if it has ended"
-"""This advice comes first in the refusal of a first configuration. A group that `shardkv up --from` is filling looks like a
-group whose controllers were lost, so the refusal must name both cases."""
+"""The first advice in that refusal. A group that `shardkv up --from` is filling looks like one that lost its controllers."""
 CATCH_UP_S = 2.0
-"""If a peer shows only some of the shards that the first configuration gives its group, it may merely lag behind. It gets
-this many seconds to show them all, before the group counts as used by an earlier configuration."""
+"""The time that a lagging peer gets to show all its shards of the first configuration, before its group counts as used."""
 
 RESTORING = "restoring"
 PENDING_WORK_TEXT = {
     "rebuild": "these controllers were renewed, and a first configuration would hide all keys: run `shardkv ctrl rebuild`",
     "restore": "the restore of this cluster is not finished: run `shardkv restore` again with the same backup",
 }
-"""This maps the work that controllers without a configuration wait for, "rebuild" or "restore", to the message that tells
-an operator what to run."""
+"""The advice to the operator for each result of `pending_work`."""
 
 _STEP = 1 << 32
 _RENEWED = 0x72656E77
-"""`shardkv ctrl renew` marks the controllers that it creates: their incarnation (disk generation number) leaves this
-remainder when divided by 2**32. Other incarnations are random, so only one in four billion has the mark by chance."""
+"""The low 32 bits of a renewed controller's incarnation. Others are random, so one in four billion has them by chance."""
 
 
 def renewed_incarnation(least: int) -> int:
-    """Return the smallest incarnation, not below `least`, that marks a controller as created by `shardkv ctrl renew`. An
-    incarnation is the generation number of a peer's disk, and the mark is a fixed value in its low 32 bits.
-
-    That command replaces controllers whose data is lost. The mark tells the new ones that the cluster is not new, so they
-    wait for `shardkv ctrl rebuild` and do not create empty shards.
-    """
+    """Return the smallest incarnation, not below `least`, that marks a controller as made by `shardkv ctrl renew`."""
     return least + (_RENEWED - least) % _STEP
 
 
 def is_renewed(incarnation: int) -> bool:
-    """Return whether this incarnation (disk generation number) marks a controller that `shardkv ctrl renew` created, to
-    replace lost ones.
-
-    The mark is a fixed value in the number's low 32 bits.
-    """
+    """Return whether this incarnation marks a controller as made by `shardkv ctrl renew`."""
     return incarnation % _STEP == _RENEWED
 
 
 def pack_restoring(source: str, gids: Collection[int]) -> bytes:
-    """Encode the value that the controllers store under the key `restoring`, to remember that the restore of a backup has
-    begun. `source` names the backup, and `gids` are the groups that get its shards."""
+    """Encode the record `restoring`. `source` names the backup, and `gids` get its shards."""
     return dumps([FORMAT, source, sorted(gids)])
 
 
 def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
-    """Decode the record `restoring` into the name of the backup that is being restored, and the groups that get its shards.
-    None stands for a missing record, and gives "" and no groups. Raises `CodecError` if the value is malformed."""
+    """Decode the record `restoring`. A missing one gives "" and no groups. Raises `CodecError` if it is malformed."""
     source, gids = ("", []) if value is None else unpack_record(value, 2)
     if type(source) is not str or any(type(gid) is not int for gid in array(gids)):
         raise CodecError(f"not the name of a backup and its groups: {shown([source, gids])}")
@@ -89,12 +74,10 @@ def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
 
 
 def pending_work(renewed: bool, epoch: int, restoring: bytes | None) -> str:
-    """Return what controllers without a configuration must wait for, instead of making a first one.
+    """Return what controllers without a configuration must wait for, or "" if the cluster is new.
 
-    The result is "restore" if the restore of a backup has begun. `restoring` is the stored value that says so, or None if
-    there is none. The result is "rebuild" if they must reconstruct a lost configuration from the groups' shards. That is
-    so if `shardkv ctrl renew` created them (`renewed`), or if a rebuild has begun and raised their generation number
-    (`epoch`) above 0. Otherwise the cluster is new, and the result is "".
+    That is "restore" if the record `restoring` exists. It is "rebuild" if they were `renewed`, or if a rebuild has begun
+    and raised the `epoch`.
     """
     if restoring is not None:
         return "restore"
@@ -106,9 +89,7 @@ def _held(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:
 
 
 def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], num: int) -> bool:
-    """Return whether a group has been used before, so that it must not be part of the cluster's first configuration.
-    `rows` has the state of each shard, as the group reports it. The planned first configuration has the number `num`, and
-    gives this group the shards `given`.
+    """Return whether a group's `rows` rule out the first configuration, `num`, in which it gets the shards `given`.
 
     The result is False if the group has never held a whole shard. It is also False if it serves exactly the given shards
     under that number, because `shardkv up --from`, which fills a new cluster with existing data, installs them
@@ -119,8 +100,7 @@ def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], n
 
 
 async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
-    """Ask any peer of the group for the states of its shards. Shards that it does not have may be left out, and an error
-    reply gives an empty list. Raises `Unavailable` if no peer answers."""
+    """Return the states from `held_shards`, or none after an error reply. Raises `Unavailable` if no peer answers."""
     reply = await held_shards(group, deadline_s, deadline_s / 4)
     return statuses_of(reply) if reply.code is Code.OK else []
 
@@ -133,13 +113,11 @@ async def _is_unused(
     *,
     reported_used: bool = False,
 ) -> bool:
-    """Return whether `group` may be in the first configuration, `config`, because it holds no shards of any other one.
-    `rows` are the states of its shards, as one of its peers has just reported them. `reported_used` says that one of its
-    peers has reported that the group has held shards.
+    """Return whether `group` holds no shards of any configuration but the first, `config`.
 
-    The peer that answered may lag, and show only some or none of the shards that `shardkv up --from` (which fills a new
-    cluster with existing data) has just installed for `config`. So the group is asked again for up to `CATCH_UP_S`
-    seconds, each time with the timeout `deadline_s`.
+    `rows` are one peer's answer, and `reported_used` says that a peer has reported that the group has held shards. The
+    answering peer may lag behind what `shardkv up --from` has just installed for `config`. So the group is asked again for
+    up to `CATCH_UP_S`, each time with the timeout `deadline_s`.
     """
     given = config.shards_of(group.gid)
     if not was_in_another_config(rows, given, config.num) and (not reported_used or any(row.num for row in rows)):
@@ -156,8 +134,7 @@ async def _is_unused(
 async def require_unused_groups(
     config: ShardConfig, groups: Sequence[ShardGroup], used_groups: Collection[int]
 ) -> None:
-    """Raise `Refused` if the cluster's first configuration, `config`, would hide existing data, because some group holds
-    shards of an earlier one. Call this before the first change is stored.
+    """Raise `Refused` if the first configuration would hide shards of an earlier one. Call this before the post.
 
     `groups` are clients of the groups that are to join. `used_groups` are the groups whose peers have reported that they
     held shards. A joining group that does not answer passes here, and `wait_for_groups` checks it later.
@@ -177,9 +154,9 @@ async def require_unused_groups(
 
 
 async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], report: ReportStep) -> None:
-    """Wait until each of the `groups` of the cluster's first configuration, `config`, has shown that it holds no shards
-    of an earlier one. Call this before the first change creates any shard, since empty shards would hide existing keys.
-    `report` is called with each group that is being waited for, so that `shardkv ctrl status` can show it.
+    """Wait until each group of the first configuration has shown that it holds no shards of an earlier one.
+
+    Call this before any shard is created. `report` is told which groups are being waited for.
 
     Raises `UnexpectedReply` if a group holds such shards, or an unfinished copy. Raises `Unavailable` if a group does not
     answer within a few seconds.

@@ -1,6 +1,7 @@
-"""The controllers call a shard group through the interface `ShardGroup`. This module defines it, with wrappers that add to
-the commands, and with stand-ins for groups that cannot be called. `shardkv.ctrler.directory` chooses the right one for each
-group."""
+"""The controllers' clients of shard groups: their interface, wrappers that add to commands, and stand-ins.
+
+`shardkv.ctrler.directory` chooses the right one for each group.
+"""
 
 from __future__ import annotations
 
@@ -31,47 +32,45 @@ from shardkv.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuse
 from shardkv.shell import command
 
 ANSWER_S = 1.0
-"""The controller waits this many seconds for a group's answer at the first try. Then it checks that the change still runs,
-and tries again."""
+"""The first timeout of a call to a group. The controller then checks that the change still runs, and tries again."""
 ANSWER_MAX_S = 8.0
-"""The timeout of a call to a group doubles with each try, up to this many seconds, so that a slow group can finish its
-work."""
+"""The limit up to which that timeout doubles, so that a slow group can finish its work."""
 
 _BRING_SHARDS = prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
 _DELETE = prefixes(lambda kind: kind.cls is DeleteShard)
 
 
 class ShardGroup(Protocol):
-    """This is the interface through which the controllers call one shard group. `shardkv.client.group_caller.GroupCaller`
-    implements it over the network."""
+    """A client of one shard group. `shardkv.client.group_caller.GroupCaller` implements it over the network."""
 
     gid: int
     wrong_servers: dict[str, str]
-    """This maps each address at which a server of another group or cluster has answered to a description of that
-    mismatch."""
+    """The addresses at which another group or cluster has answered, each with a description of the mismatch."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Return the addresses at which the group's peers listen, as far as this client knows them."""
+        """The addresses of the group's peers, as far as this client knows them."""
         ...
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """Call `method` with `args` at the group, and return the undecoded reply. Each try waits `attempt_s` seconds for
-        one peer. Raises `Unavailable` after `deadline_s` seconds; None means no deadline."""
+        """Call a method of the group, and return the undecoded reply.
+
+        Each try waits `attempt_s` for one peer. Raises `Unavailable` after `deadline_s`; None means no deadline.
+        """
         ...
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Commit an encoded command, such as a freeze, through the group's Raft log, and return the undecoded reply. Each
-        try waits `attempt_s` seconds for one peer. Raises `Unavailable` after `deadline_s` seconds; None means no
-        deadline."""
+        """Commit an encoded command through the group's log, and return the undecoded reply. It times out like `call`."""
         ...
 
 
 async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) -> Reply:
-    """Ask any peer of the group for the states of its shards, and return its reply to STATUS. The peer leaves out the
-    shards that it does not have, unless it runs an earlier release. Raises `Unavailable` if no peer answers."""
+    """Return any peer's reply to STATUS. It leaves out absent shards, unless it runs an earlier release.
+
+    Raises `Unavailable` if no peer answers.
+    """
     ask = partial(group.call, Method.STATUS, deadline_s=deadline_s, attempt_s=attempt_s)
     reply = decode_reply(await ask([True]), OK_FIELDS[Method.STATUS])
     if reply.code is Code.BAD_REQUEST:  # it runs an earlier release
@@ -94,8 +93,7 @@ async def shards_in_state(group: ShardGroup, state: str, num: int) -> set[int]:
 
 
 class GroupInEpoch:
-    """This wraps the client of a group, and adds the controllers' epoch (their generation number) to each command. A group
-    refuses commands of a lower epoch than it has seen, which shuts out the old controllers after a rebuild."""
+    """A `ShardGroup` that adds the controllers' epoch to each command."""
 
     def __init__(self, group: ShardGroup, epoch: int) -> None:
         self._group = group
@@ -105,31 +103,22 @@ class GroupInEpoch:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Return the addresses of the group's peers, as far as the group client that this object wraps knows them now.
-        That client may learn more addresses over time."""
+        """The addresses that the wrapped client knows now. It may learn more."""
         return self._group.addresses
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
     ) -> list[Any]:
-        """Pass a call to the wrapped client unchanged, and return the group's reply. Unlike `command`, this does not add
-        the controllers' generation number (epoch). Each try waits `attempt_s` seconds for one peer, and `deadline_s`
-        limits the whole call."""
+        """Pass on a call unchanged, without the epoch."""
         return await self._group.call(method, args, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Add the controllers' epoch to an encoded command, commit it through the group's Raft log, and return the
-        group's reply.
-
-        The epoch is the controllers' generation number. It rises when controllers that have lost their data are rebuilt,
-        so that the old ones can be shut out.
-        """
+        """Commit a command with the epoch added, and return the reply."""
         return await self._group.command(in_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s)
 
 
 class NoIdentity(Refused):
-    """This is raised if a group refuses the command that gives it its identity, the random number that tells it from other
-    groups with the same group number. `body` is the group's reply."""
+    """A group's refusal to take an identity. `body` is its reply."""
 
     def __init__(self, why: str, body: list[Any]) -> None:
         super().__init__(why)
@@ -137,14 +126,9 @@ class NoIdentity(Refused):
 
 
 class GroupWithIdentity(GroupInEpoch):
-    """This wraps the client of a group, and adds the group's identity to the commands that copy, install or delete a
-    shard. Another group that was started with the same number has another identity, so it refuses them.
+    """A `GroupInEpoch` that also adds the identity to the commands that copy, install or delete a shard.
 
-    If `identity` is 0, the group has none yet. Then `identify(deadline_s, attempt_s)` is called to give it one, before it
-    gets its first shard.
-
-    A group's identity is a random number that tells it from another group that was started with the same group number.
-    `epoch` is the controllers' generation number, which is added to commands as in `GroupInEpoch`.
+    If `identity` is 0, `identify(deadline_s, attempt_s)` gives the group one before its first shard.
     """
 
     def __init__(
@@ -156,10 +140,10 @@ class GroupWithIdentity(GroupInEpoch):
         self._turn = trio.Lock()
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Commit an encoded command in the group, and return the reply. A command that copies, installs or deletes a
-        shard gets the group's identity added: a random number, by which another group with the same group number sees
-        that the command is not meant for it. If the group first needs an identity and refuses to take one, for example
-        because it has not been upgraded to use identities, that refusal is returned as the reply."""
+        """Commit a command, with the identity if it needs one, and return the reply.
+
+        If the group refuses to take an identity, for example because its level is too low, that refusal is the reply.
+        """
         if command.startswith(_BRING_SHARDS):
             try:
                 command = for_group(self._identity or await self._obtain_identity(deadline_s, attempt_s), command)
@@ -170,9 +154,10 @@ class GroupWithIdentity(GroupInEpoch):
         return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def _obtain_identity(self, deadline_s: float | None, attempt_s: float) -> int:
-        """Give the group an identity, and return it. A group's identity is a random number that tells it from another
-        group that was started with the same group number. Many shards begin to move at once, so one task asks the group
-        while the others wait for its result. Raises `Unavailable` if that takes too long."""
+        """Give the group an identity, and return it. Raises `Unavailable` if that takes too long.
+
+        Many shards begin to move at once, so one task asks while the others wait for its result.
+        """
         with trio.move_on_after(inf if deadline_s is None else deadline_s) as waiting:
             async with self._turn:
                 waiting.deadline = inf
@@ -182,8 +167,7 @@ class GroupWithIdentity(GroupInEpoch):
 
 
 class UnreachableGroup:
-    """This stands in for the client of a group whose addresses are not known. Every call times out, as if the group were
-    down. A cluster that was restored from a backup begins with such groups."""
+    """A stand-in for a group whose addresses are unknown, as after a restore. It acts as if the group were down."""
 
     addresses: tuple[str, ...] = ()
 
@@ -204,9 +188,10 @@ class UnreachableGroup:
 
 
 class RetiredGroup:
-    """This stands in for the client of a retired group, one that is given up forever. It answers locally and sends nothing,
-    so that a cancelled change and the cleanup can end without the group. `arrived` has the moves into retired groups that
-    had finished, as pairs of a shard and the number of its change."""
+    """A stand-in for a retired group. It answers locally, so that a cancelled change and the cleanup can end.
+
+    `arrived` has the moves into retired groups that had finished, as (shard, num).
+    """
 
     addresses: tuple[str, ...] = ()
 
@@ -223,12 +208,10 @@ class RetiredGroup:
         return error(Code.REFUSED, f"it is given up: `{command('shardkv recover', self.gid)}` brings its shards back")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
-        """Make up the reply to a command for a group that is lost and given up forever, without sending anything.
+        """Make up a reply: a delete, a revoke and a keep succeed, and all other commands are refused.
 
-        The commands that tidy up after a shard's move succeed: those that delete a copy (delete, revoke) or serve it
-        again (keep). All others are refused. As an exception, a delete gets the reply INSTALLED ("this group serves the
-        shard") if the move into this group had finished. A cancel then does not return the shard to its old group, whose
-        copy is outdated.
+        But a delete gets INSTALLED if the shard had arrived. A cancel then does not return it to its source, whose copy is
+        outdated.
         """
         refusal = await self.call(Method.MOVE, [], deadline_s=deadline_s)
         match decode_command(command):

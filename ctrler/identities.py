@@ -1,5 +1,6 @@
-"""This module helps the controllers to tell apart two groups that have the same group number. That can happen because
-anybody with the cluster's files can start an empty group with the number of a running one.
+"""The identities that tell apart two groups with the same number.
+
+Anybody with the cluster's files can start an empty group with the number of a running one.
 
 From feature level 6 on, a group has an *identity*: a random number in its state. The controllers store it with the group's
 addresses.
@@ -33,8 +34,7 @@ from shardkv.protocol import Method
 
 
 async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
-    """Ask these peers concurrently, and return whether any of them has this `identity`, the random number that marks one
-    particular group. A peer that does not answer, or that has no identity yet, does not count."""
+    """Ask these peers concurrently, and return whether any answers with this identity."""
     matching = []
 
     async def ask(peer: ShardGroup) -> None:
@@ -50,9 +50,7 @@ async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
 
 
 async def identities_of(peers: Mapping[str, ShardGroup]) -> dict[str, int]:
-    """Ask each peer for its group's identity, the random number that tells groups with the same group number apart. `peers`
-    maps addresses to clients. Returns {address: identity}, with 0 for a peer that has none. Peers that do not answer are
-    left out."""
+    """Ask `peers`, {address: client}, and return {address: identity or 0} for those that answer."""
     identities = {}
 
     async def ask(address: str) -> None:

@@ -1,5 +1,4 @@
-"""This module makes the calls that move one shard from its old group (the *source*) to its new group (the *target*). It
-repeats each call until the group answers, and decodes the reply.
+"""The calls that move one shard, with their retries and the decoding of their replies.
 
 docs/reference/protocol.md lists the commands.
 
@@ -84,47 +83,39 @@ STEPS = {
     "upgrade": remote_step("move.upgrade", "a group that is behind takes the cluster's level"),
     "keep": remote_step("move.keep", "the source of a cancelled change serves a shard again"),
 }
-"""This maps each step of a shard's move to its failpoints, at which a test can crash the controller just before or after
-the call."""
+"""The failpoints of each step, at which a test can crash the controller just before or after the call."""
 
 NOT_YET_S = 0.01
-"""If a peer replies that it has not applied a shard's freeze yet, the controller waits this many seconds before it asks for
-the shard's rows again."""
+"""The pause before a read is repeated because the peer has not applied the freeze yet."""
 NO_SPACE_S = 0.2
-"""If a group replies that it has too little disk space, the controller waits this many seconds before it asks again."""
+"""The pause before a call is repeated because the group has too little disk space."""
 SILENCE_S = 20.0
-"""Once a shard is frozen or partly copied, its new group may be unreachable or out of space for this many seconds. After
-that the controller cancels the change, unless that group may already serve the shard."""
+"""The time for which the target of a frozen or partly copied shard may be unreachable or out of space.
+
+After that the controller cancels the change, unless the target may already serve the shard.
+"""
 
 
 class CopyRefused(Exception):
-    """This is raised if a shard's new group refuses to install the copy that it has received. The message gives the group's
-    reason."""
+    """The target's refusal to install its copy. The message is its reason."""
 
 
 class PageReply(NamedTuple):
-    """This is the reply of a moving shard's new group to one page, the part of the shard that one call copies. It says
-    where the copy continues, how many bytes have arrived, and whether the group is busy."""
+    """The target's reply to a page."""
 
     position: bytes | None
-    """The copy continues at this position. None means that the new group already serves the shard."""
+    """The target's position, or None if it already serves the shard."""
     staged: int | None
-    """This is how many bytes of the shard the new group has received so far, or None if it did not say."""
+    """The bytes that the target has received so far, or None if it did not say."""
     busy: bool
-    """This is true if the new group is busy with clients, and asks the copy to pause between pages."""
+    """Whether the target is busy with clients, and asks for pauses between pages."""
 
 
 class MoveCalls:
-    """This class makes the network calls that move one shard from its old group to its new one, and retries each until
-    the group answers. `num` is the number of the configuration that the move leads to.
+    """The calls that move one shard in change `num`. Each is retried until the group answers.
 
-    Between tries it asks `stored` whether the change of the configuration still runs. `report_step` is told what the
-    shard waits for, for `shardkv ctrl status`. `began_live()` says whether copying has begun while clients still use the
-    shard. `level` is the cluster's feature level (the version of the rules for applying the log), and `now` is a clock in
-    seconds.
-
-    Every call may raise `ChangeOver` if the change has ended, `ChangeOutdated` if it must be read from the store again,
-    or `UnexpectedReply`.
+    Between tries, `stored` is asked whether the change still runs. `began_live()` says whether a live copy has begun, and
+    `now` is a clock in seconds. Every call may raise `ChangeOver`, `ChangeOutdated` or `UnexpectedReply`.
     """
 
     def __init__(
@@ -146,50 +137,41 @@ class MoveCalls:
         self._report_step = report_step
         self._now = now
         self._frozen_at: tuple[Callable[[], float], float] | None = None
-        """If the shard has keys that expire, this holds a clock and its reading when the shard was frozen. The install adds
-        the time that has passed since, so that keys keep ageing during the move. Otherwise this is None."""
+        """A clock and its reading at the freeze, if the shard has keys that expire. See `_as_of_now`."""
 
     @property
     def source(self) -> ShardGroup:
-        """Return the client of the shard's old group. Do not use this for a shard that is created empty, which has none."""
+        """The source's client. Do not use it for a shard that is created empty."""
         assert self._source is not None, "the shard is created empty"
         return self._source
 
     @property
     def target(self) -> ShardGroup:
-        """Return the client of the shard's new group. Do not use this for a shard that gets no new owner."""
+        """The target's client. Do not use it for a shard that gets no owner."""
         assert self._target is not None, "nobody gets the shard"
         return self._target
 
     # --- the steps, in the order of a move ---------------------------------------------------------------------------
 
     async def probe(self) -> bytes | None:
-        """Ask the moving shard's new group how much of the shard it has received. Returns the group's marker for the
-        place at which the copy continues, which is empty if nothing is copied yet. Returns None if the group already
-        serves the shard."""
+        """Return the target's position, which is empty if nothing is copied, or None if it already serves the shard."""
         reply = await self.command(self.target, "probe", InstallChunk(self.shard, self._num, b"", b""))
         return self._position_in(reply, "probe")
 
     async def note(self) -> tuple[int, int]:
-        """Tell the shard's old group to track which keys change, so that the shard can be copied while it is served.
-        Returns the shard's number of keys and its size in bytes."""
+        """Tell the source to track which keys change. Return the shard's number of keys and its bytes."""
         return self._from_source(size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note")
 
     async def read_live(self, after: bytes, window: Window, rows_first: bool) -> ShardPage:
-        """Read the next page of a moving shard from its old group, for a copy that began while clients could still write
-        to the shard. A page is the part of a moving shard that one call copies. It may hold keys that were not sent yet,
-        and keys that are sent again because they have changed.
+        """Read the page of a live copy that follows the position `after`. With `rows_first`, rows go before patches.
 
-        `after` marks where the previous page ended, and `window` gives the size of the page. With `rows_first`, unsent
-        keys go into the page before changed ones. If the old group has lost track of the changed keys, the result is the
-        special page `START_AGAIN`, which restarts the copy.
+        Returns `START_AGAIN` if the source has lost track of the changed keys.
         """
         reply = await self._read(Method.READ_LIVE, after, window.size_bytes, rows_first)
         return START_AGAIN if reply.code is Code.BEHIND else self._from_source(live_page_of, reply, "read")
 
     async def freeze(self) -> Summary:
-        """Tell the shard's old group to stop serving it. Returns the summary of its contents, against which the new group
-        will check its copy."""
+        """Freeze the shard at its source, and return its summary."""
         command = Freeze(self.shard, self._num, self.target.gid, self.target.addresses)
         summary = self._from_source(summary_of, await self.command(self.source, "freeze", command), "freeze")
         if summary.time_ms:
@@ -198,16 +180,13 @@ class MoveCalls:
         return summary
 
     async def read_frozen(self, after: bytes, window: Window) -> ShardPage:
-        """Read the next page of a moving shard that its old group has frozen, which means that it no longer serves the
-        shard. A page is the part of a moving shard that one call copies. `after` marks where the previous page ended, and
-        `window` gives the size of the page. Any peer of that group may answer, once it has applied the freeze."""
+        """Read the page that follows the position `after`, from any peer of the source that has applied the freeze."""
         while (reply := await self._read(Method.READ_SHARD, after, window.size_bytes)).code is Code.NOT_YET:
             await trio.sleep(NOT_YET_S)  # the next call goes to another peer
         return self._from_source(partial(shard_page_of, after), reply, "read")
 
     async def send(self, after: bytes, page: ShardPage) -> PageReply:
-        """Send one page to the moving shard's new group. A page is the part of a moving shard that one call copies.
-        `after` marks where the previous page ended. The reply says where the copy continues."""
+        """Send the target the page that follows the position `after`."""
         chunk: InstallChunk | LiveChunk = InstallChunk(self.shard, self._num, after, page.entries)
         if page.patches is not None:
             chunk = LiveChunk(self.shard, self._num, after, page.last, page.patches, page.entries)
@@ -217,9 +196,10 @@ class MoveCalls:
         return PageReply(self._position_in(reply, "copy"), None, bool(reply.tick))
 
     async def install(self, summary: Summary) -> bytes | None:
-        """Tell the shard's new group to check its copy against `summary`, the old group's description of the shard's
-        final contents, and to serve the shard. Returns None if it now serves it, or its marker for the place at which to
-        continue copying, if its copy is incomplete. Raises `CopyRefused` if the group rejects the copy."""
+        """Tell the target to install the shard. Return None if it serves it, or its position if the copy is incomplete.
+
+        Raises `CopyRefused` if the target rejects the copy.
+        """
         await self._stored.record_install(self.shard)
         reply = await self.command(self.target, "install", Install(self.shard, self._num, summary))
         if reply.code is Code.REFUSED:
@@ -227,16 +207,13 @@ class MoveCalls:
         return None if reply.code is Code.OK else self._position_in(reply, "install")
 
     async def pause(self, seconds: float, trouble: str) -> None:
-        """Wait this many `seconds` before the next try to make the shard's new group serve it. Meanwhile `shardkv ctrl
-        status` shows the text `trouble` as the reason. Afterwards, raise `ChangeOver` or `ChangeOutdated` if the change
-        of the configuration has ended or must be read again."""
+        """Wait before the next try to install, while the status shows `trouble`. Then check that the change still runs."""
         self.waits_for(self.target, "install", trouble)
         await trio.sleep(seconds)
         await self._stored.check(self.target)
 
     async def unassign(self) -> bool:
-        """Freeze a shard that gets no new owner, as when the last group leaves. Returns False if its group refuses, because
-        the shard still holds keys."""
+        """Freeze a shard that gets no owner. Return False if its source refuses, because the shard still holds keys."""
         reply = await self.command(self.source, "freeze", Freeze(self.shard, self._num, NOBODY, ()))
         if reply.code is Code.REFUSED:
             return False
@@ -246,8 +223,7 @@ class MoveCalls:
     # --- the steps of a cancelled change -----------------------------------------------------------------------------
 
     async def withdraw(self) -> bool:
-        """Tell the shard's new group to delete its copy, because the change is cancelled. Returns True if it has done so,
-        and False if it already serves the shard.
+        """Tell the target of a cancelled change to delete its copy. Return False if it already serves the shard.
 
         Only the real group can say that it does not serve the shard. If an empty group with the same number answers in its
         place, this keeps waiting.
@@ -265,7 +241,7 @@ class MoveCalls:
             await trio.sleep(ANSWER_S)
 
     async def keep(self, *, may_refuse: bool) -> bool:
-        """Tell the shard's old group to serve it again, because the change is cancelled. Return whether it does.
+        """Tell the source of a cancelled change to keep the shard. Return whether it does.
 
         Raises `UnexpectedReply` if the real group refuses, unless `may_refuse` is set.
         """
@@ -280,24 +256,19 @@ class MoveCalls:
     # --- what `status` shows -----------------------------------------------------------------------------------------
 
     def waits_for(self, group: ShardGroup, step: str, trouble: str = "") -> None:
-        """Record, for `shardkv ctrl status`, that the moving shard now waits for `group` to do a `step` of the move, such
-        as "freeze" or "install". `trouble` describes a problem, if there is one."""
+        """Show in the status that the shard waits for `group` to do `step`, and any `trouble`."""
         self._report_step(MoveStep(self.shard, step, group.gid, self._now(), trouble), self.shard)
 
     def waits_for_no_group(self) -> None:
-        """Record that the moving shard does not wait for any group now, so that `shardkv ctrl status` no longer lists a
-        step for it."""
+        """Remove the shard's step from the status."""
         self._report_step(None, self.shard)
 
     # --- retries -----------------------------------------------------------------------------------------------------
 
     async def command(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
-        """Commit one command of a shard's move through the Raft log of `group`, and return the group's reply. All
-        commands of a move pass through this method. `step` is the name, such as "freeze", under which `shardkv ctrl
-        status` shows the wait.
+        """Commit a command at `group`, and return the reply. All commands of a move pass through here.
 
-        If the group refuses because its feature level is below the cluster's, this raises its level and sends the command
-        again. The feature level is the version of the rules by which peers apply their Raft logs.
+        The status shows the wait as `step`. If the group refuses because its level is too low, raise it and send again.
         """
         if not isinstance(command, Handover):
             return await self._commit(group, step, command)
@@ -319,13 +290,7 @@ class MoveCalls:
         return await self._until_answered(group, step, ask, ok_fields(command))
 
     def _as_of_now(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
-        """Bring the time in a command up to date just before it is sent, so that keys keep ageing while their shard
-        moves.
-
-        This affects only the command that makes the new group serve a shard with expiring keys. It carries the shard's
-        clock from when the old group stopped serving it, and the time that has passed since is added. Other commands are
-        returned unchanged.
-        """
+        """Add the time since the freeze to an INSTALL, so that keys keep ageing. Return other commands unchanged."""
         if not isinstance(command, Install) or self._frozen_at is None:
             return command
         clock, since = self._frozen_at
@@ -339,12 +304,10 @@ class MoveCalls:
     async def _until_answered(
         self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
     ) -> Reply:
-        """Repeat the network call `ask` with longer and longer timeouts, until `group` answers and has disk space.
-        Returns the decoded reply, which has `fields` values if it is a success. `step` names this step of the shard's
-        move, such as "freeze".
+        """Repeat `ask` with growing timeouts until `group` answers and has space. An OK reply must have `fields` values.
 
-        Raises `ChangeOver` if the change of the configuration has ended or the group has seen a later one. Raises
-        `ChangeOutdated` if the change is cancelled or the group gets new addresses.
+        Raises `ChangeOver` if the change has ended or the group has seen a later one, and `ChangeOutdated` if the change
+        is cancelled or the group gets new addresses.
         """
         shard, began, timeout_s = self.shard, self._now(), ANSWER_S
         STEPS[step].begin.reach()
@@ -368,13 +331,10 @@ class MoveCalls:
             await trio.sleep(NO_SPACE_S)
 
     async def _check_progress(self, group: ShardGroup, step: str, began: float, why: str = "did not answer") -> None:
-        """Decide whether to keep waiting for a `group` that has not done a `step` of a shard's move, such as "copy",
-        since the time `began`. If this returns, the caller tries again. Raises `ChangeOver` if the change of the
-        configuration has ended, and `ChangeOutdated` if it was cancelled or the group has new addresses.
+        """Return if it is still worth waiting for a step since `began`. Otherwise raise as `StoredChange.check` does.
 
-        If the shard's new group holds up the move for `SILENCE_S` seconds while the shard is out of service or partly
-        copied, this cancels the change. `why` says what the group did wrong, for the message. If that group may already
-        serve the shard, nothing is cancelled, and `shardkv ctrl status` asks the operator to decide.
+        If the target holds up a frozen or partly copied shard for `SILENCE_S`, cancel the change; `why` says what the
+        target did. But if it may already serve the shard, only ask the operator, through the status, to decide.
         """
         await self._stored.check(group)
         if self._now() - began < SILENCE_S:
@@ -389,8 +349,7 @@ class MoveCalls:
             )
 
     async def _is_frozen(self) -> bool:
-        """Ask the shard's old group whether this change of the configuration has frozen the shard, which means that the
-        group has stopped serving it for the move. Returns False if there is no such group, or no answer."""
+        """Ask the source whether this change has frozen the shard. Return False without a source or an answer."""
         if self._source is not None:
             with suppress(Unavailable, CodecError):
                 return self.shard in await shards_in_state(self._source, "frozen", self._num)

@@ -1,5 +1,4 @@
-"""This module moves each shard of a change from its old group (the *source*) to its new group (the *target*). If the change
-is cancelled, it decides at which of the two the shard ends up.
+"""The move of each shard, and the decision where it ends up if the change is cancelled.
 
 A shard with a source and a target is copied (`shardkv.ctrler.copy_progress`). One without a source is created empty.
 
@@ -34,27 +33,20 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.shard_copy import summary_without_source
 
 KEEP_S = 5.0
-"""After a cancel, the controller waits this many seconds for a shard's old group to serve it again. After that, the change
-ends without the group's answer, and the cleanup tells the group later."""
+"""The wait for a source to keep a shard. After that the change ends without its answer, and the cleanup tells it later."""
 LOSS_S = 5.0
-"""After a cancel that accepts the loss of writes, the controller still waits this many seconds for an answer from a shard's
-new group. It waits only once per group, not for each of its shards."""
+"""The wait for a target after a cancel that accepts loss. It applies once per group, not to each shard."""
 STAGED_S = 1.0
-"""If `shardkv up --from` has partly copied a shard of the first configuration, the controller asks this often, in seconds,
-whether that command has finished the copy."""
+"""The interval of probes for a shard of the first configuration that `shardkv up --from` has partly copied."""
 
 
 class Mover:
-    """The mover moves the shards of one change of the configuration from their old groups to their new ones, or returns
-    them if the change is cancelled.
+    """The worker that moves the shards of one change, or takes them back if it is cancelled.
 
-    `status_of(source, shard)` tells how large a shard is, so that a large one can be copied while clients use it. Leave
-    it out if no client uses the old groups, as when a backup is restored: each shard is then frozen (taken out of
-    service) at once. `fell_back(shard, reason)` is called when a large shard has to be frozen for its copy after all.
-    `report_step` is told which group each shard waits for.
+    `status_of` measures shards for live copies. Leave it out if no client uses the sources, as in a restore: each shard is
+    then frozen at once. `fell_back(shard, reason)` is called for each fallback.
 
-    All methods may raise `ChangeOver` if the change has ended, `ChangeOutdated` if it must be read from the store again,
-    or `UnexpectedReply`.
+    All methods may raise `ChangeOver`, `ChangeOutdated` or `UnexpectedReply`.
     """
 
     def __init__(
@@ -69,8 +61,7 @@ class Mover:
         fell_back: Callable[[int, str], None] = lambda shard, why: None,
     ) -> None:
         self.progress: dict[int, CopyProgress] = {}
-        """This maps each shard whose move has begun to the progress of its copy. Shards that are created empty are not in
-        it."""
+        """The progress of each shard whose move has begun, except for those that are created empty."""
         self._change = change
         self._stored = stored
         self._copier = Copier(page_bytes, status_of)
@@ -80,15 +71,12 @@ class Mover:
             MoveCalls, num=change.config.num, level=level, stored=stored, report_step=report_step, now=now
         )
         self._probed: dict[int, bytes | None] = {}
-        """This maps each shard that `probe` was called for to its new group's answer: the position of the copy, or None if
-        the group already serves the shard. `move` uses it, instead of asking again."""
+        """The answers that `probe` got from `MoveCalls.probe`, by shard, so that `move` need not ask again."""
         self._lost: set[int] = set()
-        """These new groups have not answered for `LOSS_S` after a cancel that accepts the loss of writes. They are not
-        asked again for their other shards."""
+        """The targets that have not answered for `LOSS_S`. They are not asked again for their other shards."""
 
     async def move(self, move: Move) -> bool:
-        """Move one shard to its new group, or create it there if it has no old group. Returns True when that is done.
-        Returns False only if the shard would get no owner but still holds keys, so that it stays where it is."""
+        """Move or create one shard. Return False only if it stays, because it holds keys and would get no owner."""
         return await self._work_on(move, self._hand_over)
 
     async def _hand_over(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
@@ -120,9 +108,7 @@ class Mover:
     # --- a shard without a source ------------------------------------------------------------------------------------
 
     async def probe(self, move: Move) -> bool:
-        """Ask a shard's new group how much of the shard it has, and return whether it already serves it. This is the
-        first step for a shard that has no old group and is created empty. The answer is remembered, so that a later call
-        of `move` does not ask again."""
+        """Probe a shard that is created empty, ahead of `move`. Return whether its target already serves it."""
         return await self._work_on(move, self._probe)
 
     async def _probe(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
@@ -130,9 +116,7 @@ class Mover:
         return self._probed[move.shard] is None
 
     async def _create(self, calls: MoveCalls) -> None:
-        """Create an empty shard at its new group, and make the group serve it. `calls` makes the network calls for that
-        shard. If `shardkv up --from` is already filling the shard with existing data, wait until that command has
-        finished it instead."""
+        """Install an empty shard at its target. If `shardkv up --from` is filling it, wait for that command instead."""
         position = self._probed.pop(calls.shard) if calls.shard in self._probed else await calls.probe()
         if position == b"":
             try:
@@ -150,11 +134,10 @@ class Mover:
     # --- a cancelled change ------------------------------------------------------------------------------------------
 
     async def take_back(self, move: Move) -> bool:
-        """Undo the move of one shard, because its change is cancelled. Returns False if the shard stays at its old group.
-        Returns True if that is too late, because its new group already serves it.
+        """Undo a cancelled move. Return False if the shard stays at its source, and True if its target already serves it.
 
-        If the new group may have been told to serve the shard, it must first confirm that it does not. The call waits for
-        that answer, unless the operator has accepted the loss of writes.
+        If an INSTALL may have been sent, wait for the target's answer, unless the operator has accepted the loss of
+        writes.
         """
         return await self._work_on(move, self._take_back)
 
@@ -175,9 +158,11 @@ class Mover:
         return False
 
     async def keep(self, move: Move) -> bool:
-        """Tell the shard's old group to serve it again, because the change that was to move it is cancelled. Returns True
-        if that is done, or if the shard has no old group. Returns False if the group must be told again later: it did not
-        answer within `KEEP_S` seconds, or it refused after an operator cancelled with `--accept-loss`."""
+        """Tell the source to keep the shard. Return True if it does, or if there is no source.
+
+        False means that it must be told again later: it did not answer within `KEEP_S`, or it refused after
+        `--accept-loss`.
+        """
         if move.source is None:
             return True
         calls = self._new_calls(move, lambda: False)

@@ -1,10 +1,9 @@
-"""This module does `shardkv ctrl rebuild`: after the controllers' data is lost, new controllers reconstruct the
-configuration from the shards that the groups hold.
+"""The controllers' part of `shardkv ctrl rebuild`, which reconstructs the configuration from the groups' shards.
 
 1. **Ask** each group for its shards, through its log. If a group does not answer, or the answers leave a doubt, the rebuild
    stops, and nothing has changed.
-2. **Begin an epoch**: ask again, with an epoch (a generation number of controllers) above all that were seen. From then on
-   the groups refuse older controllers, so these answers stay true.
+2. **Begin an epoch**: ask again, with an epoch above all that were seen. From then on the groups refuse older controllers,
+   so these answers stay true.
 3. **Decide** who owns each shard (`decide`). A move that was under way is undone unless its target serves the shard.
 4. **Post** the result as a change that moves nothing. The cleanup tells the groups what to keep and to delete.
 
@@ -45,24 +44,17 @@ from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, level_
 from shardkv.shell import command
 
 GROUP_S = 10.0
-"""A rebuild or a recovery waits this many seconds for each answer of a group."""
+"""The wait of a repair for each answer of a group."""
 HEAR_S = 5.0
-"""If some shards have no known owner, a rebuild waits this many seconds for more groups to call the new controllers.
-Running peers call every two seconds."""
+"""The wait for more groups to call, if some shards have no known owner. Running peers call every two seconds."""
 LOST_S = 2.0
-"""If an operator declares a group lost, it is still asked for its shards, with a timeout of this many seconds. A group that
-answers with shards is not lost, and the operator's command is refused."""
+"""The wait for a group that the operator declares lost. If it answers with shards, the command is refused."""
 
 _COPIES = (State.SERVING, State.FROZEN)
 
 
 class OwnerUnknown(Refused):
-    """A rebuild raises this if the answers of the groups so far do not show who owns some shard. `hints` has the
-    addresses of further groups that the answers mention, by group number, so that the rebuild can ask those, too.
-
-    In a rebuild, controllers that have lost their data reconstruct the configuration from the shards that the groups
-    hold.
-    """
+    """The answers so far do not show who owns some shard. `hints` has the addresses of further groups to ask, by gid."""
 
     def __init__(self, why: str, hints: Mapping[int, tuple[str, ...]]) -> None:
         super().__init__(why)
@@ -70,8 +62,7 @@ class OwnerUnknown(Refused):
 
 
 def listed(word: str, numbers: Collection[int]) -> str:
-    """Name some numbered things for a message, such as "group 1" or "shards 0, 4, 5". `word` is the singular noun. The
-    numbers are sorted, and after the first 20 the rest is only counted."""
+    """Name things for a message, as in "group 1" or "shards 0, 4, 5". After the lowest 20, only count the rest."""
     ordered = sorted(numbers)
     more = f" and {len(ordered) - 20} more" if len(ordered) > 20 else ""
     noun = word if len(ordered) == 1 else f"{word}s"
@@ -79,17 +70,16 @@ def listed(word: str, numbers: Collection[int]) -> str:
 
 
 def require_repair_level(level: int, what: str) -> None:
-    """Raise `Refused` if the cluster's feature `level` is too low for repairs after a disaster, such as the loss of a
-    group or of the controllers' data. The feature level is the version of the rules by which peers apply their Raft logs.
-    `what` names the repair in the message, such as "a rebuild"."""
+    """Raise `Refused` if `level` is too low for repairs. `what` names the repair, such as "a rebuild"."""
     if level < features.REPAIRS:
         raise Refused(f"{what} needs level {features.REPAIRS}, and the cluster is at {level}: run `shardkv upgrade`")
 
 
 async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
-    """Ask a group which shards it holds, and in which states. The question goes through the group's Raft log, so the answer
-    is up to date. Raises `Unavailable` if the group does not answer, `Refused` if it refuses, and `CodecError` if its reply
-    is malformed."""
+    """Ask a group for its shards and their states, through its log, so that the answer is up to date.
+
+    Raises `Unavailable` if it does not answer, `Refused` if it refuses, and `CodecError` if its reply is malformed.
+    """
     command = ListShards()
     reply = decode_reply(await group.command(encode_command(command), deadline_s=deadline_s), ok_fields(command))
     if reply.code is not Code.OK:
@@ -98,8 +88,7 @@ async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
 
 
 async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
-    """Return whether the group answers in time and holds a served or frozen copy of any shard. This checks that a group
-    which an operator declares lost really is lost."""
+    """Return whether the group answers in time with a served or frozen copy of any shard, and so is not lost."""
     try:
         held = await holdings(group, deadline_s)
     except (Unavailable, Refused):
@@ -112,29 +101,26 @@ async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
 
 @dataclass
 class Decision:
-    """This is the result of a rebuild: who owns each shard, and which groups must be told to delete a copy or to serve it
-    again. In a rebuild, controllers that have lost their data reconstruct the configuration from the shards that the
-    groups hold."""
+    """The owners that a rebuild has found, and the work that follows from them."""
 
     owners: list[int] = field(default_factory=list)
-    """This list has the number of each shard's owner, indexed by shard."""
+    """The gid of each shard's owner."""
     tasks: set[CleanupTask] = field(default_factory=set)
-    """These tasks tell groups to delete an outdated copy of a shard, or to serve a frozen copy again."""
+    """The tasks that delete outdated copies, and keep frozen ones."""
     orphans: list[int] = field(default_factory=list)
-    """The latest copy of these shards may be at a lost group, so they stay unavailable until a recovery."""
+    """The shards whose latest copy may be at a lost group. They stay unavailable until a recovery."""
     undone: list[int] = field(default_factory=list)
-    """These shards were frozen for a move that did not finish. Their old groups keep them."""
+    """The shards that were frozen for a move that did not finish. Their sources keep them."""
 
 
 def decide(
     shards: int, answers: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
 ) -> Decision:
-    """Work out the owner of each shard from what the groups hold, for controllers that have lost the configuration.
+    """Work out the owner of each of the cluster's `shards` from the groups' `answers`.
 
-    `shards` is the cluster's number of shards, and `answers` has the shards of each group that was asked. A shard whose
-    latest copy may be at a `lost` group is assigned to a lost group, and stays unavailable until an operator runs
-    `shardkv recover`. The `retired` groups were given up forever, and own nothing any more. Raises `OwnerUnknown` if a
-    group that was not asked may own a shard, and `Refused` if the groups contradict each other.
+    A shard whose latest copy may be at a `lost` group is assigned to a lost group, until a recovery. `retired` groups own
+    nothing any more. Raises `OwnerUnknown` if a group that was not asked may own a shard, and `Refused` if the groups
+    contradict each other.
     """
     decision = Decision()
     unclear: list[int] = []
@@ -190,10 +176,10 @@ def _cleanup_tasks(shard: int, records: Mapping[int, Holding], owner: int) -> se
 
 
 def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]) -> int | None:
-    """Return the group that holds the latest copy of `shard`, for controllers that have lost the configuration. Returns
-    None if the answers leave a doubt, for example because the shard may have moved on to a group that was not `asked`, or
-    to one that the operator has declared `lost`. `records` has what each asked group knows of the shard, by group number.
-    Raises `Refused` if one group serves the shard while another has a copy that is as new or newer."""
+    """Return the group with the latest copy of `shard`, or None if its `records`, by gid, leave a doubt.
+
+    Raises `Refused` if one group serves the shard while another has a copy that is as new or newer.
+    """
     copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
     if not copies:
         return None
@@ -252,8 +238,7 @@ class _Survey(NamedTuple):
 
 
 class Rebuild:
-    """This carries out one rebuild, in which controllers that have lost their data reconstruct the configuration from the
-    groups.
+    """One run of a rebuild.
 
     It asks the groups that the operator has `named`, and the `used_groups`, whose peers have called these controllers and
     said that they held shards. It does not wait for the `lost` groups, which must be unreachable or empty. `level` reads
@@ -269,8 +254,10 @@ class Rebuild:
         self._hinted: dict[int, dict[str, str]] = {}
         self._level = level
         self._highest = level.committed()
-        """This is the highest feature level seen so far, of the controllers and of the groups that have held shards. The
-        rebuild raises the controllers to it, because they may have been created from old files, with a lower level."""
+        """The highest level so far of the controllers and of the groups that have held shards.
+
+        The controllers are raised to it, because they may have been created from old files.
+        """
         self._retired = controller.repairs().retired
         self._lost = frozenset(lost)
 
@@ -336,13 +323,9 @@ class Rebuild:
             await self._controller.directory.report(gid, addresses)
 
     def _require_rebuild_allowed(self, current: ShardConfig) -> None:
-        """Raise `Refused` if the controllers' `current` configuration rules out a rebuild. In a rebuild, controllers that
-        have lost their data reconstruct the configuration from the shards that the groups hold. So it is normally refused
-        if they have a configuration.
+        """Raise `Refused` if there is a configuration, unless it comes from a rebuild or has a group that was left out.
 
-        A rebuild may be repeated, though, if `current` itself comes from a rebuild, or still has a group that an earlier
-        rebuild treated as lost. As a side effect, the groups of `current` that were given up forever are added to those
-        that this rebuild treats as lost.
+        Also add the retired groups of `current` to those that this rebuild treats as lost.
         """
         repairs = self._controller.repairs()
         last = repairs.of(current.num)
@@ -355,15 +338,12 @@ class Rebuild:
         self._lost |= self._retired & current.groups.keys()
 
     async def _require_lost(self, gid: int) -> None:
-        """Raise `Refused` if a group that the operator declares lost answers and holds shards. Such a group would go on
-        accepting writes, and a later recovery would drop them."""
+        """Raise `Refused` if a group declared lost answers with shards. It would take writes that a recovery then drops."""
         if await has_shards(self._controller.directory.group_at(gid, tuple(self._groups()[gid].values()))):
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:
-        """Return the addresses of all groups that this rebuild of the configuration has learned of, as {group number:
-        {peer name: address}}. Groups that were given up forever are left out. An address that a peer has reported itself
-        overrides one from the operator or from another group."""
+        """Return the addresses of all known groups that are not retired. A peer's own report overrides other sources."""
         gids = sorted({*self._named, *self._used_groups, *self._hinted} - self._retired)
         return {
             gid: {**(self._named.get(gid) or self._hinted.get(gid, {})), **self._used_groups.get(gid, {})}
@@ -371,12 +351,10 @@ class Rebuild:
         }
 
     async def _survey(self, epoch: int) -> _Survey:
-        """Ask all groups that are not declared lost which shards they hold, including groups that become known meanwhile.
-        Returns their answers, and the decision on who owns each shard.
+        """Ask all groups that are not lost, including those that become known meanwhile, and decide on the owners.
 
-        `epoch` is a generation number of the controllers. If it is not 0, each asked group refuses controllers with a
-        lower one from then on, so its answer stays true. Raises `Refused` if a group does not answer, or if an owner
-        stays unknown.
+        Unless `epoch` is 0, each group refuses older controllers from then on, so its answer stays true. Raises `Refused`
+        if a group does not answer, or if an owner stays unknown.
         """
         answers: dict[int, Holdings] = {}
         until = trio.current_time() + HEAR_S
@@ -422,11 +400,7 @@ class Rebuild:
         return dict(sorted(answers.items()))
 
     def _description(self, answers: Collection[int], members: Collection[int], decision: Decision) -> str:
-        """Describe the result of the rebuild in one line, for people who read the history of configurations.
-
-        `answers` are the numbers of the groups that said which shards they hold, and `members` those in the reconstructed
-        configuration. `decision` says who owns each shard, and which shards are missing.
-        """
+        """Describe the rebuild in one line, for the history. `answers` are the groups that listed their shards."""
         parts = [f"rebuilt from {listed('group', answers) if answers else 'no group'}"]
         if decision.undone:
             parts.append(f"the move of {listed('shard', decision.undone)} is undone")
@@ -446,8 +420,7 @@ def _has_copy(held: Holdings, shard: int) -> bool:
 
 
 def _epoch_after(seen: Collection[int], now_ms: int, request: bytes) -> int:
-    """Choose the epoch (generation number) for controllers that replace lost ones. It must be higher than any earlier
-    epoch, because groups and clients trust the controllers with the highest one.
+    """Choose an epoch above all earlier ones, because groups and clients trust the controllers with the highest.
 
     The result is above all epochs in `seen`, and above the wall time `now_ms`. Earlier epochs were also taken from the
     clock, so the time covers those that only lost groups or clients know. A small random part, seeded by the id

@@ -1,5 +1,4 @@
-"""This module is the controllers' part of `shardkv recover`, which brings the shards of lost groups back in other
-groups.
+"""The controllers' part of `shardkv recover`, which brings the shards of lost groups back in other groups.
 
 1. **Retire** the lost groups. Clients no longer get their addresses, and their peers end when they call. A running change
    that needs them is cancelled, and ends without them. From level 8 on the same write stores the operator's request. Other
@@ -37,13 +36,10 @@ from shardkv.shell import command
 
 
 def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
-    """Raise `Refused` if an operator wants to recover the shards of the lost groups `gids`, but has omitted a group that
-    must be recovered together with them.
+    """Raise `Refused` unless `gids` has all or none of the members that the last rebuild left out.
 
-    When controllers reconstruct a lost configuration (a rebuild), they cannot tell which of several lost groups has which
-    shard. So `gids` must have all or none of those groups. Otherwise one might come back, and serve a shard that was
-    recovered elsewhere. `repairs` says which groups the last rebuild treated as lost, and only those in the `current`
-    configuration count.
+    A rebuild cannot tell which of them has which shard. So an omitted one might come back, and serve a shard that was
+    recovered elsewhere.
     """
     left_out = repairs.left_out & current.groups.keys()
     if not left_out.isdisjoint(gids) and not left_out <= set(gids):
@@ -55,8 +51,7 @@ def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: R
 
 
 class OtherRecovery(Refused):
-    """This error refuses a recovery because a different request, `first`, was stored earlier for one of the same groups.
-    `done` says whether that earlier recovery has ended, which decides the advice in the message."""
+    """A refusal because the request `first` is stored for one of the same groups. `done` says whether it has ended."""
 
     def __init__(self, first: RecoveryRequest, *, done: bool = False) -> None:
         cancel = command("shardkv ctrl cancel", first.id.hex())
@@ -68,8 +63,7 @@ class OtherRecovery(Refused):
 
 
 async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
-    """Return the operators' stored requests for recoveries, each with its progress. A recovery gives the shards of lost
-    groups to other groups.
+    """Return the stored requests for recoveries, each with its progress.
 
     Cancelled requests are left out. So is a request whose groups were recovered instead by `shardkv recover` of an
     earlier release, which stores no request. The caller must have read the controllers' store just before, so that this
@@ -109,13 +103,10 @@ async def retire(
     asked: RecoveryRequest | None,
     level: int,
 ) -> None:
-    """Give up the groups `gids` forever, and cancel the running change if it needs one of them. This is the first step of
-    a recovery, which gives the shards of lost groups to other groups. It may be repeated.
+    """Retire the groups `gids`, and cancel the running change if it needs one of them. The call may be repeated.
 
-    `arrived` has the shard moves into these groups that are known to have finished, as pairs of a shard and the number of
-    the configuration that moved it. `asked` is the operator's request, which is stored if the cluster's feature `level`
-    (the version of its rules) is high enough. Raises `Refused`, for example if a different recovery of one of these
-    groups was requested first.
+    `arrived` has the moves into them that are known to have finished, as (shard, num). `asked` is stored if the `level`
+    allows it. Raises `Refused`, for example if a different recovery of one of them was requested first.
     """
     require_repair_level(level, "a recovery")
     current, _ = await controller.current()
@@ -144,12 +135,10 @@ async def retire(
 
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
-    """Change the configuration so that other groups own the shards of retired groups (lost groups that were given up
-    forever), as `order` says. Then wait until the operator's command `shardkv recover` has sent those shards to their new
-    groups. Returns the number of the new configuration.
+    """Give the shards of retired groups to others, wait until `shardkv recover` has sent them, and return the new number.
 
-    `request` is the request id, and `level` is the cluster's feature level, to which the new groups are raised. Raises
-    `Refused` if the recovery is not possible or is cancelled, and `Maybe` or `Unavailable` if it must be asked for again.
+    The targets are raised to `level`. Raises `Refused` if the recovery is not possible or is cancelled, and `Maybe` or
+    `Unavailable` if it must be asked for again.
     """
     if request in controller.records.refusing:
         raise Maybe("the recovery is being cancelled; ask again")
@@ -196,12 +185,7 @@ async def _require_no_other_recovery(controller: Controller, lost: Collection[in
 
 
 async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
-    """Arrange for the groups of `config` to delete their outdated copies of these `shards`, which were just recovered
-    from lost groups. The deletions are stored as tasks for the controllers' next cleanup.
-
-    Such a copy is left over from an earlier move, for which it was frozen (taken out of service). Controllers that
-    reconstruct a lost configuration keep it, because the recovery may need it.
-    """
+    """Add cleanup tasks for the frozen copies that earlier moves have left of these recovered `shards`."""
     tasks: set[CleanupTask] = set()
     for group in await controller.directory.groups(config):
         with suppress(Unavailable, Refused):  # a copy that is not deleted only takes space
@@ -216,12 +200,10 @@ async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Co
 def _config_after_recovery(
     current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs
 ) -> ShardConfig:
-    """Compute the configuration without the `lost` groups. Only their shards get new owners: each goes to the group that
-    already holds its latest copy, or else to the eligible group with the fewest shards. Raises `Refused` if a lost group
-    has not been given up forever yet, according to `repairs`, or if no group can take the shards.
+    """Compute the configuration without the `lost` groups. Only their shards get new owners.
 
-    The operator's `order` says which groups hold such copies, and which new groups are eligible. If it names no new
-    groups, the remaining groups of `current` that are not lost are eligible.
+    The order's new groups are eligible, or else the members that are not lost. Raises `Refused` if a lost group is not
+    retired yet, a new one is retired, or no group can take the shards.
     """
     if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
         raise Refused("a recovery takes shards from retired groups, and gives them to others")
@@ -264,12 +246,9 @@ def _num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Rep
 
 
 async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, num: int, level: int) -> None:
-    """Prepare a `group` to take over shards of lost groups, in the configuration with the number `num`. This raises the
-    group to the cluster's feature `level`. The feature level is the version of the rules by which peers apply their Raft
-    logs.
+    """Raise a target of recovery `num` to `level`, and make it serve the latest copies that it holds by the `order`.
 
-    If the operator's `order` says that the group still holds the latest copy of a shard, the group is told to serve that
-    copy again. Raises `Refused` if the group does not answer, or cannot do these things.
+    Raises `Refused` if the group does not answer, or cannot do that.
     """
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
@@ -299,8 +278,7 @@ async def _serve_again(controller: Controller, group: ShardGroup, shards: Collec
 
 
 async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]:
-    """Forward an encoded command from the operator's program `shardkv recover` to the group `gid`, and return the group's
-    reply. That program puts the shards of lost groups into other groups, but only peers may send the commands for that.
+    """Forward an encoded command of `shardkv recover` to the group `gid`, and return the reply.
 
     The command may list the group's shards, or copy or install a shard that the running recovery gives to this group. Any
     other command raises `Refused`, or `CodecError` if it is malformed. Raises `Maybe` if the group does not answer.

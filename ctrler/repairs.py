@@ -1,5 +1,4 @@
-"""This module defines what the controllers remember of disasters: their epoch, the groups that are given up, and each
-rebuild and recovery. Rebuilds and recoveries are called *repairs*.
+"""The controllers' memory of disasters: their epoch, the retired groups, and each repair.
 
 All this is in the record `repairs`, which exists only from feature level 4 on:
 
@@ -37,65 +36,51 @@ REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"
 
 GAP = 100
-"""A rebuild or a recovery may number its configuration this far above the highest number that it has found. The gap is a
-safety margin, because lost peers and groups that were not asked may have seen a few more changes."""
+"""A repair's margin above the highest configuration number found. Lost peers and unasked groups may have seen more."""
 
 
 class Repairs(NamedTuple):
-    """This is the controllers' stored record of disasters. It lists the *repairs*, which are rebuilds of lost controllers
-    and recoveries of lost groups, and the groups that were given up."""
+    """The record `repairs`."""
 
     epoch: int = 0
-    """This is the controllers' generation number. It is 0 until a rebuild raises it, and groups refuse the commands of
-    controllers with a lower epoch than they have seen."""
+    """The controllers' epoch, 0 until a rebuild raises it."""
     retired: frozenset[int] = frozenset()
-    """These groups are given up forever. The controllers never call them again, and their numbers are not reused."""
+    """The gids of the retired groups."""
     arrived: frozenset[tuple[int, int]] = frozenset()
-    """These moves into retired groups had finished, as the disk of a surviving peer shows. Each is a pair of a shard and
-    the number of its change. A cancel does not return such a shard to its old group."""
+    """The finished moves into retired groups, as (shard, num), from a surviving disk. A cancel does not undo them."""
     made: tuple[Repair, ...] = ()
-    """These are the rebuilds and recoveries so far, the oldest first. The last one may not have begun yet, because a repair
-    is listed here before its change is stored."""
+    """The repairs so far, the oldest first. The last one may not be posted yet."""
     asked: tuple[RecoveryRequest, ...] = ()
-    """These are the operators' requests for recoveries. They are kept so that a different request for the same groups can
-    be refused."""
+    """The requests for recoveries, kept in order to refuse a different one for the same groups."""
 
     def of(self, num: int) -> Repair | None:
-        """Return the repair after a disaster, such as the loss of a group, that leads to the configuration with the
-        number `num`. Returns None if an ordinary join, leave or move leads to it."""
+        """Return the repair that leads to configuration `num`, or None if an ordinary change does."""
         return next((repair for repair in self.made if repair.num == num), None)
 
     def until(self, num: int) -> Repairs:
-        """Return a copy of this record of disasters whose list of repairs ends at the configuration with the number
-        `num`. A repair is a change of the configuration after a disaster; those that lead to a higher number are left
-        out."""
+        """Return a copy without the repairs that lead beyond configuration `num`."""
         return self._replace(made=tuple(repair for repair in self.made if repair.num <= num))
 
     def with_repair(self, repair: Repair) -> Repairs:
-        """Return a copy of this record of disasters with `repair`, a change of the configuration after a disaster, added
-        to the end of its list. Earlier entries that lead to a higher configuration number than `repair` starts from are
-        dropped, because those changes never began."""
+        """Return a copy that ends with `repair`. Drop those beyond `repair.after`, because they were never posted."""
         return self._replace(made=(*self.until(repair.after).made, repair))
 
     @property
     def left_out(self) -> frozenset[int]:
-        """Return the groups that the operator declared lost in the last rebuild, and that it went on without. In a
-        rebuild, controllers that have lost their data reconstruct the configuration from the shards that the groups hold.
-        Such a group may still come back, until `shardkv recover` gives it up forever."""
+        """The groups that the last rebuild went on without."""
         rebuilds = [repair for repair in self.made if repair.kind == REBUILD]
         return frozenset(rebuilds[-1].lost if rebuilds else ())
 
     @property
     def lost(self) -> frozenset[int]:
-        """Return the numbers of all groups that a change of the configuration must not wait for. These are the groups
-        that were given up forever, and those that were treated as lost when the controllers last reconstructed their
-        configuration (a rebuild)."""
+        """The retired and the left out groups, for which no change may wait."""
         return self.retired | self.left_out
 
     def numbers(self, first: int, last: int, current: int) -> Iterator[int]:
-        """Yield the numbers of the configurations from `first` to `last`, both included, without the gaps in the history.
-        A repair after a disaster may skip many numbers, in case lost groups have seen them. Repairs that lead beyond the
-        configuration `current` are ignored, since they are not in force."""
+        """Yield the configuration numbers from `first` to `last`, both included, without those that repairs have skipped.
+
+        Repairs beyond the configuration `current` are ignored, since they are not in force.
+        """
         for repair in self.until(current).made:
             yield from range(first, min(repair.after, last) + 1)
             first = max(first, repair.num)
@@ -103,7 +88,7 @@ class Repairs(NamedTuple):
 
 
 def pack_repairs(repairs: Repairs) -> bytes:
-    """Encode what the controllers remember of rebuilds and recoveries, as the value of the record `repairs`."""
+    """Encode the record `repairs`."""
     epoch, retired, arrived, made, asked = repairs
     return dumps(
         [
@@ -118,8 +103,7 @@ def pack_repairs(repairs: Repairs) -> bytes:
 
 
 def unpack_repairs(value: bytes | None) -> Repairs:
-    """Decode the value of the record `repairs`. None stands for a missing record, and gives an empty `Repairs`. Raises
-    `CodecError` if the value is malformed."""
+    """Decode the record `repairs`. A missing one counts as empty. Raises `CodecError` if it is malformed."""
     if value is None:
         return Repairs()
     epoch, retired, arrived, made, *asked = unpack_record(value, 5 if len(array(loads_stored(value))) == 6 else 4)
@@ -145,9 +129,7 @@ async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
 
 
 def require_no_lost_groups(repairs: Repairs, old: ShardConfig, new: ShardConfig) -> None:
-    """Raise `Refused` if the change from `old` to `new` needs a group that is known to be lost, since it would wait
-    forever. Also refuse a joining group that reuses the number of a group that was given up forever. `repairs` is the
-    controllers' record of both kinds of groups."""
+    """Raise `Refused` if the change would wait forever for a lost group, or reuse the number of a retired one."""
     if again := repairs.retired & (new.groups.keys() - old.groups.keys()):
         raise Refused(f"group {min(again)} was given up, and its number is not used again: take another one")
     moving = {gid for pair in zip(old.shards, new.shards, strict=True) if pair[0] != pair[1] for gid in pair}

@@ -1,4 +1,4 @@
-"""Each request to the controllers has a named tuple here, whose fields say what its arguments mean.
+"""A named tuple for each request to the controllers, whose fields explain its arguments.
 
 On the network, the arguments of a request are a CBOR array. The table `METHODS` in `shardkv.ctrler.api` checks that array
 and builds the tuple, and `shardkv.ctrler.service` answers it. A `ChangeRequest` waits in the leader's queue for its turn.
@@ -16,39 +16,37 @@ from typing import NamedTuple
 from shardkv.peer.tokens import Grant
 
 Addresses = Mapping[int, Mapping[str, str]]
-"""This type says where the peers of several groups listen, as {group number: {peer name: address}}."""
+"""The addresses of several groups, as {gid: {peer name: address}}."""
 
 
 class RecoveryOrder(NamedTuple):
-    """A recovery order tells the controllers how to give the shards of lost groups to other groups."""
+    """The instructions for a recovery."""
 
     lost: Sequence[int]
-    """These are the numbers of the groups whose shards must get new owners."""
+    """The groups whose shards must get new owners."""
     new_groups: Addresses
-    """These groups get the shards. If there are none, the remaining groups of the configuration get them."""
+    """The groups that get the shards. If there are none, the remaining members get them."""
     highest: int
-    """This is the highest configuration number in the copies from which the shards are recovered. The number of the new
-    configuration will be higher."""
+    """The highest configuration number in the copies to recover from. The new one will be higher."""
     held: Mapping[int, int]
-    """This maps a shard to a surviving group that already has its latest copy. Such a shard need not be copied."""
+    """The shards that need no copying, each with the surviving group that has its latest copy."""
     text: str
-    """This text describes the recovery to people who read the history of configurations."""
+    """A description for readers of the history."""
 
 
 class RecoveryRequest(NamedTuple):
-    """A recovery request records what an operator gave to `shardkv recover`. The controllers store it, so that they can tell
-    a rerun of the same command from a conflicting recovery of the same groups."""
+    """The arguments of `shardkv recover`. They are stored, to tell a rerun from a conflicting recovery."""
 
     id: bytes
-    """This is the request id with which the command asks for the change of the configuration."""
+    """The request id of the recovery's change."""
     lost: tuple[int, ...]
-    """These are the numbers of the groups whose shards are to be recovered."""
+    """The groups whose shards are to be recovered."""
     targets: tuple[int, ...]
-    """These are the groups that the operator chose to get the shards. It is empty if the operator chose none."""
+    """The groups that the operator chose to get the shards, if any."""
     sources: tuple[tuple[bytes, str], ...]
-    """The shards are recovered from these copies, such as backups. Each is a pair: a digest of its contents, and its name."""
+    """The copies to recover from, such as backups, as (digest of the contents, name)."""
     empty: bool
-    """If this is true, a shard that is in none of the copies is created empty (`--empty`)."""
+    """Whether a shard that is in none of the copies is created empty (`--empty`)."""
 
     def same(self, other: RecoveryRequest) -> bool:
         """Return whether both requests ask for the same recovery. Their ids and the names of their copies may differ."""
@@ -67,212 +65,200 @@ class RecoveryRequest(NamedTuple):
 
 
 class Init(NamedTuple):
-    """INIT asks for the cluster's first configuration. It changes nothing if there is a configuration already."""
+    """A request for the first configuration. It changes nothing if there is one already."""
 
     request_id: bytes
-    """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
+    """The id that identifies repeats. An empty one matches none."""
     groups: Mapping[int, Sequence[str]]
-    """These groups will own all shards. Each group number maps to the addresses of the group's peers."""
+    """The groups that will own all shards, as {gid: addresses}."""
 
 
 class Join(NamedTuple):
-    """JOIN asks to add groups to the configuration, and to rebalance the shards."""
+    """A request to add groups, and to rebalance the shards."""
 
     request_id: bytes
-    """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
+    """The id that identifies repeats. An empty one matches none."""
     groups: Mapping[int, Sequence[str]]
-    """These are the new groups. Each group number maps to the addresses of the group's peers."""
+    """The new groups, as {gid: addresses}."""
 
 
 class Leave(NamedTuple):
-    """LEAVE asks to remove groups from the configuration, and to give their shards to the remaining groups."""
+    """A request to remove groups, and to give their shards to the remaining ones."""
 
     request_id: bytes
-    """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
+    """The id that identifies repeats. An empty one matches none."""
     gids: Sequence[int]
-    """These are the numbers of the groups that leave."""
+    """The groups that leave."""
 
 
 class MoveShard(NamedTuple):
-    """MOVE asks to give one shard to a certain group, without rebalancing the other shards."""
+    """A request to move one shard, without rebalancing the others (MOVE)."""
 
     request_id: bytes
-    """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
+    """The id that identifies repeats. An empty one matches none."""
     shard: int
-    """This is the number of the shard that moves."""
+    """The shard that moves."""
     gid: int
-    """This is the number of the group that gets the shard."""
+    """Its target."""
 
 
 class Upgrade(NamedTuple):
-    """UPGRADE asks to raise the feature level of the controllers, and then of all groups. The feature level is the
-    version of the rules by which peers apply their Raft logs. The request makes no new configuration, but it waits in the
-    same queue as joins, leaves and moves, because the level must not rise while shards move."""
+    """A request to raise the level of the controllers, and then of all groups.
+
+    It makes no configuration, but waits in the queue, because the level must not rise while shards move.
+    """
 
     request_id: bytes
-    """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
+    """The id that identifies repeats. An empty one matches none."""
     level: int
-    """This is the feature level that the cluster shall have: the version of the rules by which peers apply their logs."""
+    """The level that the cluster shall have."""
 
 
 class RebuildConfig(NamedTuple):
-    """REBUILD asks controllers that have lost their data to reconstruct the configuration from the shards that the groups
-    hold (`shardkv.ctrler.rebuild`)."""
+    """A request for a rebuild (REBUILD; `shardkv.ctrler.rebuild`)."""
 
     request_id: bytes
-    """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
+    """The id that identifies repeats. An empty one matches none."""
     groups: Addresses
-    """These are the groups that the operator knows of. The controllers also ask other groups that they learn of."""
+    """The groups that the operator knows of. The controllers also ask others that they learn of."""
     lost: Sequence[int]
-    """The operator says that these groups are lost, so the rebuild does not wait for their answers."""
+    """The groups that the operator declares lost, for which the rebuild does not wait."""
 
 
 class Recover(NamedTuple):
-    """RECOVER asks for a configuration in which other groups own the shards of lost groups (`shardkv.ctrler.recovery`)."""
+    """A request for the change of a recovery (`shardkv.ctrler.recovery`)."""
 
     request_id: bytes
-    """The client chooses this random id, by which the controllers recognize a repeat. An empty id matches no repeat."""
+    """The id that identifies repeats. An empty one matches none."""
     order: RecoveryOrder
-    """The order says which groups are lost, and which groups get their shards."""
+    """The lost groups, and the groups that get their shards."""
 
 
 # --- requests that are answered without waiting for a change ---------------------------------------------------------
 
 
 class Query(NamedTuple):
-    """QUERY asks for a configuration, and for the addresses of its groups."""
+    """A request for a configuration, and the addresses of its groups."""
 
     num: int | None
-    """This is the number of the configuration. None asks for the current one, and for the next one if a change runs."""
+    """Its number. None asks for the current one, and for the next one if a change runs."""
 
 
 class GetStatus(NamedTuple):
-    """STATUS asks how far the running change and the cleanup are, and which changes wait. It has no arguments."""
+    """A request for the progress of the running change and the cleanup, and for the waiting changes (STATUS)."""
 
 
 class GetHistory(NamedTuple):
-    """HISTORY asks for a range of past configurations, with the times at which they began and came into force."""
+    """A request for past configurations, with the times at which they began and came into force (HISTORY)."""
 
     first: int
-    """This is the number of the first configuration to return."""
+    """The number of the first configuration."""
     last: int | None
-    """This is the number of the last configuration to return. None means the current one."""
+    """The number of the last one, or None for the current one."""
 
 
 class GetRequestState(NamedTuple):
-    """REQUEST asks whether an earlier request for a change still waits, runs, is done or was cancelled."""
+    """A question whether a change waits, runs, is done or was cancelled (REQUEST)."""
 
     request_id: bytes
-    """This is the id with which the client asked for the change."""
+    """The id with which the client asked for the change."""
 
 
 class CancelChange(NamedTuple):
-    """CANCEL asks to cancel a change that runs or waits. A change that has ended stays as it is."""
+    """A request to cancel a change that runs or waits (CANCEL). One that has ended stays as it is."""
 
     change: int | bytes
-    """This names the change to cancel: by the number of its configuration (an int), or by its request id (bytes)."""
+    """The change's number, or its request id."""
     accept_loss: bool
-    """If this is true, a shard returns to its old group even if its new group is unreachable and may have served it. Any
-    writes that the new group accepted are then lost."""
+    """Whether a shard returns to its source even if its silent target may have served it. Writes there are then lost."""
 
 
 class ForgetGroup(NamedTuple):
-    """FORGET tells the controllers that a group which has left is gone forever, so they stop trying to delete its shards."""
+    """A request to stop the cleanup at a group that has left and is gone forever (FORGET)."""
 
     gid: int
-    """This is the number of the group that is gone."""
+    """The group that is gone."""
 
 
 class ListTokens(NamedTuple):
-    """A TOKENS request asks the controllers which access tokens the cluster accepts. The reply has each token's name, its
-    verifier (a hash of the token) and its role, which says what its holder may do. The request has no arguments."""
+    """A request for the name, verifier (hash) and role of each access token (TOKENS)."""
 
 
 class GrantToken(NamedTuple):
-    """GRANT asks the cluster to accept a new access token."""
+    """A request to accept a new access token (GRANT)."""
 
     grant: Grant
-    """This holds the token's name, verifier (its hash) and role. Its `made_ms` is 0 until the controller sets the time."""
+    """The token's name, verifier and role. Its `made_ms` is 0 until the controller sets the time."""
 
 
 class WithdrawToken(NamedTuple):
-    """WITHDRAW asks the cluster to refuse an access token from now on."""
+    """A request to refuse an access token from now on (WITHDRAW)."""
 
     name: str
-    """This is the name under which the token was granted."""
+    """The name under which the token was granted."""
 
 
 class ReportAddresses(NamedTuple):
-    """With REPORT, a peer tells the controllers where peers of its group listen."""
+    """A peer's report of where peers of its group listen (REPORT)."""
 
     gid: int
-    """This is the number of the group whose addresses are reported."""
+    """The peer's group."""
     addresses: dict[str, str]
-    """This maps peer names to addresses. It may leave out some of the group's peers."""
+    """The addresses of some or all of its peers, by name."""
 
 
 class ReportMembers(NamedTuple):
-    """With MEMBERS, a group's leader reports its peers' addresses, and also which peers were removed from the group."""
+    """A leader's report of its group's addresses, and of the removed peers (MEMBERS)."""
 
     gid: int
-    """This is the number of the group whose members are reported."""
+    """The leader's group."""
     addresses: dict[str, str]
-    """This maps peer names to addresses. It may leave out some of the group's peers."""
+    """The addresses of some or all of its peers, by name."""
     members: Sequence[int]
-    """These are the numbers of the peers that belong to the group now."""
+    """The numbers of the group's present peers."""
     next_peer: int
-    """This is the number that the group's next new peer will get. A peer with a lower number that is not in `members` was
-    removed, so the controllers forget its address."""
+    """The number of its next new peer. Lower ones outside `members` were removed, so their addresses are forgotten."""
 
 
 class GetStanding(NamedTuple):
-    """Every peer regularly sends a STANDING request to the controllers, to learn of news that concerns it
-    (`shardkv.peer.standing`). The reply says which access tokens are valid, and whether the peer's group was given up
-    forever. It also has the controllers' epoch, a generation number that rises when lost controllers are replaced."""
+    """A peer's regular request for the epoch, the tokens, and whether its group is retired (`shardkv.peer.standing`)."""
 
     gid: int
-    """This is the number of the asking peer's group. It is 0 if the peer is a controller."""
+    """The peer's group, 0 for a controller."""
     addresses: dict[str, str] | None
-    """A peer gives its name and address here if its group has ever held shards; otherwise this is None. From this,
-    controllers that have lost their data learn that the cluster is not new."""
+    """The peer's name and address, if its group has ever held shards. So new controllers learn of the cluster's past."""
 
 
 class ListRepairs(NamedTuple):
-    """A REPAIRS request asks the controllers what was done after disasters. The reply lists each rebuild of lost
-    controllers and each recovery of the shards of lost groups, and the groups that were given up forever. The request has
-    no arguments."""
+    """A request for the repairs and the retired groups (REPAIRS)."""
 
 
 class GetOverview(NamedTuple):
-    """An OVERVIEW request asks the controllers for the groups' addresses, and for unfinished work such as the restore of
-    a backup. It has no arguments, and `shardkv.ctrler.api.Overview` describes the reply."""
+    """A request for the `shardkv.ctrler.api.Overview` (OVERVIEW)."""
 
 
 class RetireGroups(NamedTuple):
-    """A RETIRE request tells the controllers to give up lost groups forever, so that nothing waits for them any more. It
-    is the first step of a recovery, which gives their shards to other groups (`shardkv.ctrler.recovery`)."""
+    """A request to retire groups, the first step of a recovery (RETIRE; `shardkv.ctrler.recovery`)."""
 
     gids: Sequence[int]
-    """These are the numbers of the groups to give up."""
+    """The groups to retire."""
     arrived: frozenset[tuple[int, int]]
-    """These moves into the lost groups had finished, as the disk of a surviving peer shows. Each is a pair of a shard and
-    the number of its change. A cancel does not return such a shard to its old group."""
+    """The finished moves into them, as (shard, num), from a surviving disk. A cancel does not undo these."""
     recovery: RecoveryRequest | None
-    """This says what the operator asked of `shardkv recover`. It is None if the command is of an earlier release."""
+    """The operator's request, or None if the command is of an earlier release."""
 
 
 class PassOn(NamedTuple):
-    """PASS_ON asks the controller to forward a command of `shardkv recover` to a group. Only peers may install shards, so the
-    operator's program cannot send such a command itself."""
+    """A request to forward a command of `shardkv recover` to a group, because only peers may install shards."""
 
     gid: int
-    """This is the number of the group that gets the command."""
+    """The group that gets the command."""
     command: bytes
-    """This is the encoded command, which lists the group's shards, or copies or installs one shard."""
+    """The encoded command, which lists the group's shards, or copies or installs one."""
 
 
 ChangeRequest = Init | Join | Leave | MoveShard | Upgrade | RebuildConfig | Recover
-"""The leading controller queues these requests, and carries them out one after another."""
+"""The requests that the leader queues, and carries out one after another."""
 
 DirectRequest = (
     Query
@@ -292,4 +278,4 @@ DirectRequest = (
     | RetireGroups
     | PassOn
 )
-"""The leading controller answers these requests without queueing them, also while a change runs."""
+"""The requests that the leader answers without queueing them, also while a change runs."""

@@ -1,8 +1,4 @@
-"""While the shards of a change move, this module keeps track of that change in the store, in the record `next`.
-
-It tells the moves whether the change has ended or was cancelled. It also stores for which shards an INSTALL may have been
-sent, the command that lets the new group serve a shard.
-"""
+"""The record `next` while the shards move: whether the change still runs, and which INSTALLs may have been sent."""
 
 from __future__ import annotations
 
@@ -20,11 +16,9 @@ from shardkv.errors import Refused
 
 
 class RunningChange:
-    """The code that moves shards uses this object to read and update the running change of the configuration in the
-    controllers' store. So it learns when the change has ended or was cancelled. This implements `StoredChange`.
+    """The `StoredChange` of the change that runs in `state`.
 
-    `state` is what was read from the store (`records`), and must have a running change. `directory` has the groups'
-    addresses. The function `cancel(reason)` must cancel the change, and may raise `Refused` if it has ended.
+    `cancel(reason)` must cancel the change, and may raise `Refused` if it has ended.
     """
 
     def __init__(
@@ -44,17 +38,14 @@ class RunningChange:
         self._turn = trio.Lock()
 
     def expect_installs(self, shards: Iterable[int]) -> None:
-        """Announce that the new groups of these shards will soon be told to serve them. Each such shard must first be
-        noted in the controllers' store, and the next `record_install` then notes them all in one write.
+        """Make the next `record_install` record these shards too, in the same write.
 
-        Each new group must already have answered the first call of the shard's move. Otherwise a cancel might wait
-        forever for a group that refuses the shard.
+        Each must have been probed. Otherwise a cancel might wait forever for a group that refuses the shard.
         """
         self._asked.update(shards)
 
     async def _read(self) -> None:
-        """Read the running change of the configuration from the controllers' store again, and update this object's copy
-        of it. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since the last read."""
+        """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since."""
         state = await self._records.read_state()
         change, num = state.running, self._change.config.num
         if change is None or change.config.num != num:
@@ -64,9 +55,7 @@ class RunningChange:
         self._change, self._state = change, state
 
     async def check(self, group: ShardGroup) -> None:
-        """Check whether it is still worth waiting for a `group` that does not answer or refuses a step of a shard's move.
-        Raises `ChangeOver` if the change of the configuration has ended, and `ChangeOutdated` if it was cancelled or the
-        group has reported new addresses."""
+        """Raise `ChangeOver` if the change has ended, and `ChangeOutdated` after a cancel or new addresses of `group`."""
         await self._read()
         if isinstance(group, RetiredGroup):
             return
@@ -74,12 +63,7 @@ class RunningChange:
             raise ChangeOutdated(f"group {group.gid} has new addresses")
 
     async def target_is_silent(self, shard: int, why: str) -> None:
-        """Cancel the running change of the configuration, because the new group of this moving shard has been unreachable
-        or out of space for too long. `why` is the reason for the client.
-
-        The call then raises `ChangeOutdated`, or `ChangeOver` if the change has ended, so that the move stops. But if
-        that group may already have been told to serve the shard, nothing is cancelled, and the call returns normally.
-        """
+        """Cancel the change and raise as `_read` does. But return if an INSTALL may have been sent for the shard."""
         await self._read()
         if shard not in self._change.installs:
             with suppress(Refused):
@@ -87,12 +71,7 @@ class RunningChange:
             await self._read()
 
     async def record_install(self, shard: int) -> None:
-        """Note in the controllers' store that this shard's new group may be told to serve it from now on. A later cancel
-        then asks that group before it returns the shard to its old one. Calls that arrive during a write share the next
-        write.
-
-        Raises `ChangeOver` if the change of the configuration has ended, and `ChangeOutdated` if it was cancelled.
-        """
+        """Store that an INSTALL may be sent, or raise as `_read` does. Calls that arrive during a write share the next."""
         self._asked.add(shard)
         async with self._turn:
             while shard not in self._change.installs:

@@ -1,4 +1,4 @@
-"""This module connects the `Controller` to the network: it answers requests, and runs the process of a controller peer.
+"""The `Controller` on the network: the answers to requests, and the process of a controller peer.
 
 Each peer of group 0 has a `ControllerService`, and the one that leads the group does the work. It first finishes the change
 that the previous leader left unfinished, if there is one. Then it carries out the queued changes one after another. Between
@@ -106,15 +106,13 @@ from shardkv.replies import OK_FIELDS, decode_reply, number_of, reason_of, versi
 from shardkv.store.engine import ReadTxn
 
 CLEAN_S = 2.0
-"""If some moved shards could not be deleted at their old groups, the leader tries again after this many seconds."""
+"""The first pause before an incomplete cleanup is tried again."""
 CLEAN_MAX_S = 10.0
-"""While a group does not answer the cleanup, the pause between tries doubles, up to this many seconds. A shard that returns
-to that group after a cancelled change may stay frozen until the next try."""
+"""The limit up to which that pause doubles. After a cancel, a shard may stay frozen until the next try."""
 IDLE_S = 10.0
-"""An idle leader looks this often, in seconds, for an unfinished change that another controller may have stored."""
+"""The interval at which an idle leader looks for an unfinished change that another controller has posted."""
 SERVING_MAX = 16
-"""The leader works on at most this many requests of one access token at a time, such as requests for the history. Further
-ones are told to try later. Changes and the requests of administrators are not limited by this."""
+"""The most direct requests of one token in progress; further ones must try later. Administrators have no limit."""
 
 REPLACED = "another controller leads now; ask again"
 _FINISH, _CLEAN, _IDENTIFY = "finish a change", "clean up", "give identities"
@@ -127,8 +125,7 @@ def _record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
 
 
 def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster: bytes = b"") -> Routing:
-    """Read what clients need to find a shard from one view of the controllers' store: the current configuration, the next
-    one while a change runs, and the groups' addresses.
+    """Read the current configuration, the next one while a change runs, and the groups' addresses from one view.
 
     `shards` is the cluster's number of shards, and `cluster` is its id; addresses that another cluster stored are ignored.
     Raises `CodecError` if a record is damaged.
@@ -151,8 +148,7 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
 
 
 class ControllerService:
-    """This service runs on each controller peer. It answers the requests to the controllers, and while its peer leads, it
-    carries out the changes of the configuration. It implements `shardkv.peer.host.Service`.
+    """The `shardkv.peer.host.Service` of a controller peer. It answers requests, and makes changes while it leads.
 
     `group` and `machine` are the peer's Raft node and the state machine that holds the configuration and the controllers'
     other records. `not_leader(leader)` makes the reply that redirects a client. `on_event` gets events for the peer's
@@ -184,7 +180,7 @@ class ControllerService:
         self.shards = shards
         self._cluster = cluster
         self._used_groups: dict[int, dict[str, str]] = {}
-        """This maps each group whose peers have told this controller that it once held shards to those peers' addresses."""
+        """The groups whose peers have said that they once held shards, with those peers' addresses."""
         self.controller = Controller(
             LocalStore(group, machine),
             group_of,
@@ -205,27 +201,24 @@ class ControllerService:
         self._wall_ms, self._on_event, self._log = wall_ms, on_event, log
         self._queue: ChangeQueue[Call] = ChangeQueue(is_gone=lambda call: call.request.gone)
         self._wake = trio.Event()
-        """This event ends the leader's idle wait, when a new change is queued or a group reports its addresses."""
+        """The end of the leader's idle wait: a change was queued, or a group has reported its addresses."""
         self._reported = trio.Event()
-        """A group's report of its addresses sets this, so that the cleanup beside a running change tries again at once."""
+        """The event of a group's report, at which the cleanup beside a running change tries again at once."""
         self._reporting: set[int] = set()
-        """These are the numbers of the groups for which a report of addresses is being stored right now."""
+        """The groups whose report is being stored right now."""
         self._pause_s = CLEAN_S
         self._tasks: trio.Nursery | None = None
         self._serving: Counter[bytes] = Counter()
-        """This counts, for each access token, the requests that a task is answering right now."""
+        """The number of requests that tasks are answering, by access token."""
         self._state_is_current = False
-        """This is true while this peer leads and has applied everything that earlier leaders wrote. It can then answer
-        frequent requests from its own state, without asking a majority."""
+        """Whether this peer leads and has applied all earlier leaders' writes. Frequent requests then need no majority."""
         self._bugs: dict[str, str] = {}
-        """This maps each of the leader's own jobs, such as "clean up", to the internal error of its last run, if any."""
+        """The leader's jobs, such as "clean up", whose last run had an internal error, with that error."""
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
     def on_request(self, call: Call) -> None:
-        """Handle a client's call to the controllers, such as a join or a query. The call's only argument must be one of
-        the named tuples in `shardkv.ctrler.request_types`, which says what is asked for. The reply is sent at once, or
-        later by another task. Any other call is refused as an unknown method."""
+        """Answer a call now or later. Refuse it as unknown unless its only argument is a tuple of `request_types`."""
         match call.args:
             case [request] if isinstance(request, ChangeRequest):
                 self._enqueue(request, call)
@@ -235,9 +228,7 @@ class ControllerService:
                 refuse_unknown(call)
 
     def _take_direct(self, request: DirectRequest, call: Call) -> None:
-        """Handle a `request` that need not wait for running changes of the configuration, such as a query or a cancel.
-        The reply goes to `call`. The most frequent kinds are answered straight from this peer's state. For any other
-        kind, the leader starts a task, and a follower redirects the client."""
+        """Answer the most frequent requests from this peer's state. For others, start a task or redirect to the leader."""
         sender = call.request
         if isinstance(request, Query) and request.num is None:
             self._query(call)
@@ -261,9 +252,10 @@ class ControllerService:
             call.start(self._tasks, self._serve, request, call)
 
     def _not_leader(self, leader: int | None) -> list[Any]:
-        """Make the reply that redirects a client to the peer `leader`, or says that no leader is known. Controllers that
-        have replaced lost ones add their epoch (generation number), so that clients prefer them if the old ones come back
-        (`shardkv.client.controller_caller`)."""
+        """Make the reply that redirects a client to `leader`, or says that none is known.
+
+        Rebuilt controllers add their epoch, so that clients prefer them to old ones (`shardkv.client.controller_caller`).
+        """
         epoch = self.past(self.group.view).epoch
         return [*self._to_leader(leader), epoch] if epoch else self._to_leader(leader)
 
@@ -302,23 +294,18 @@ class ControllerService:
         return unpack_repairs(_record(self.machine, view, REPAIRS))
 
     def past(self, view: ReadTxn) -> OwnPast:
-        """Return an `OwnPast` with the controllers' epoch, read from this `view` of the peer's stored state. The epoch is
-        the controllers' generation number. It rises when controllers that have lost their data are rebuilt, so that the
-        old ones can be shut out. It is 0 if there is no configuration yet, or if the stored values are damaged."""
+        """Return the controllers' epoch in this view. It is 0 without a configuration, or if the records are damaged."""
         with suppress(CodecError):
             if _record(self.machine, view, CURRENT) is not None:
                 return OwnPast(self._repairs(view).epoch)
         return OwnPast()
 
     def broken(self) -> str:
-        """Describe the background jobs of the leading controller, such as deleting moved shards, whose last run failed
-        because of a bug. The text goes into the peer's health report, and is empty if there is no such job."""
+        """Describe the leader's jobs whose last run failed because of a bug, for the health report. Return "" if none did."""
         return "; ".join(f"it cannot {work}: {why}" for work, why in self._bugs.items())
 
     def _standing(self, request: GetStanding, view: ReadTxn) -> list[Any]:
-        """Make the reply to a STANDING request, by which each peer regularly asks the controllers for news. The reply is
-        read from `view`, a snapshot of this controller's state. It has the controllers' generation number (epoch), the
-        number of the configuration, whether the asking peer's group was given up forever, and the access tokens.
+        """Make the reply to STANDING (`shardkv.peer.standing`) from this view.
 
         If the peer says that its group has held shards, this is remembered: it shows controllers without data that the
         cluster is not new. The reply is never BAD_REQUEST, from which peers would conclude that the controllers run an
@@ -350,8 +337,7 @@ class ControllerService:
         self._used_groups[gid] = dict(known)
 
     def _enqueue(self, request: ChangeRequest, call: Call) -> None:
-        """Queue a `request` for a change of the configuration, such as a join. The client's `call` gets its reply when
-        the change has ended. It gets an error reply at once if this peer is not the leader, or if the queue is full."""
+        """Queue a change, to reply when it has ended. Reply at once if this peer does not lead or the queue is full."""
         if not self.group.is_leader():
             call.reply(self._not_leader(self.group.leader()))
             return
@@ -369,15 +355,13 @@ class ControllerService:
             self._wake.set()
 
     def _finish_queued(self, queued: QueuedChange[Call], reply: list[Any]) -> None:
-        """Remove a change of the configuration from the leader's queue, after it has run or was cancelled. Send `reply`
-        to every call that waits for it; there may be several, because clients repeat their requests."""
+        """Remove a change that has run or was cancelled from the queue, and reply to all its calls."""
         self._queue.finish(queued)
         for call in queued.calls:
             call.reply(reply)
 
     async def _serve(self, request: DirectRequest, call: Call) -> None:
-        """Answer a `request` that need not wait for running changes of the configuration, such as one for the status, and
-        send the reply to `call`.
+        """Answer a direct request, and send the reply to `call`.
 
         If this peer stops leading meanwhile, the client is told to ask again. A reply must always be sent, because each
         access token may have only a limited number of unanswered requests.
@@ -390,9 +374,7 @@ class ControllerService:
             self._serving[call.request.token] -= 1
 
     async def _answer(self, request: DirectRequest) -> list[Any]:
-        """Do what `request` asks for, and return the reply for the client. This handles the requests that need not wait
-        for running changes of the configuration, such as a query or a cancel. The caller turns exceptions into error
-        replies."""
+        """Do what a direct request asks for, and return the reply. `_guarded` turns exceptions into replies."""
         controller = self.controller
         match request:
             case Query(num):
@@ -435,8 +417,7 @@ class ControllerService:
         return [int(Code.OK)]
 
     async def _take_report(self, gid: int, names: dict[str, str]) -> list[Any]:
-        """Store the addresses that a peer reports for its group, and return the reply. If another report of the same group
-        is being stored, the peer is told to try later.
+        """Store a peer's report, and return the reply: LATER if another report of its group is being stored.
 
         A group's peers start together, and repeat their reports while a commit is slow. All those reports would write the
         same record, and each one that lost the race would cost a log entry and try again.
@@ -454,8 +435,7 @@ class ControllerService:
         return [int(Code.OK)]
 
     async def _take_members(self, report: ReportMembers) -> None:
-        """Store the peers' addresses that a group's leader reports, and forget the addresses of peers that were removed
-        from that group.
+        """Store the addresses that a group's leader reports, and forget those of removed peers.
 
         Leaders repeat their reports, and most have no news. So if this controller is known to be up to date, it compares
         the report with its local copy of the stored addresses. A read that a majority confirms would wake the idle
@@ -469,9 +449,7 @@ class ControllerService:
         await directory.report(report.gid, report.addresses, newest=not self._state_is_current, removed=was_removed)
 
     async def _overview(self) -> list[Any]:
-        """Return the reply to an OVERVIEW request, by which tools ask what the controllers know besides the
-        configuration. It has the groups' addresses, and any unfinished work such as the restore of a backup.
-        `shardkv.ctrler.api.Overview` describes the fields."""
+        """Return the reply to OVERVIEW. `shardkv.ctrler.api.Overview` describes the fields."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         pending = await self.controller.pending_rebuild_or_restore()
         without_identity = await self.controller.directory.groups_without_identity()
@@ -482,18 +460,15 @@ class ControllerService:
         return [int(Code.OK), pending, source, peers, without_identity]
 
     async def _posted_repairs(self) -> list[Any]:
-        """Return the reply to a REPAIRS request, which asks what was done after disasters. It lists the rebuilds of lost
-        controllers and the recoveries of lost groups' shards that have begun, and the groups that were given up forever."""
+        """Return the reply to REPAIRS: the posted repairs, and the retired groups."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         posted = self.controller.repairs().until((state.running.config if state.running else state.current).num)
         return [int(Code.OK), [list(repair) for repair in posted.made], sorted(posted.retired)]
 
     async def _cancel(self, wanted: int | bytes, accept_loss: bool) -> int:
-        """Cancel the change of the configuration that `wanted` names, by its number (an int) or by its request id
-        (bytes). Returns the change's number, or 0 if it had not begun. Repeating the call gives the same answer, and has
-        no further effect.
+        """Cancel a change by its number or request id (see `CancelChange`). Return its number, or 0 if it had not begun.
 
-        With `accept_loss`, a shard returns to its old group even if its unreachable new group may have accepted writes.
+        A repeat gives the same answer, and has no further effect.
         """
         state = await self.controller.read_state()
         if isinstance(wanted, int):
@@ -509,9 +484,7 @@ class ControllerService:
         return num
 
     async def _cancel_request(self, request_id: bytes) -> int:
-        """Cancel the change of the configuration that a client asked for with this request id. The caller has checked
-        that it is not the running change. Returns 0 if the change had not begun. If it has ended already, nothing is
-        cancelled, and the result is the number of its configuration.
+        """Cancel a change that does not run, and return 0. If it has ended already, only return its number.
 
         Raises `Refused` for an unknown id. Raises `Maybe` if the change is just beginning or being cancelled, so that the
         client must ask again.
@@ -530,9 +503,11 @@ class ControllerService:
         return 0
 
     async def _cancel_waiting(self, queued: QueuedChange[Call]) -> None:
-        """Cancel a change of the configuration that waits in the leader's queue, and tell its clients so. The
-        cancellation is stored before they get the reply. Otherwise a client could repeat its request to the next leader,
-        which would carry out the change."""
+        """Cancel a change in the queue, and tell its clients.
+
+        The cancel is stored first. Otherwise a client could repeat its request to the next leader, which would carry it
+        out.
+        """
         reply = error(Code.MAYBE, REPLACED)
         self._queue.start_cancel(queued)
         try:
@@ -542,8 +517,7 @@ class ControllerService:
             self._finish_queued(queued, reply)
 
     async def _request_state(self, request_id: bytes) -> tuple[str, int, str]:
-        """Find out what became of a request for a change. Returns its `RequestState`, the number of its configuration (0 if
-        it has none), and the reason if it was cancelled."""
+        """Return a change's `RequestState`, its number (0 if it has none), and the reason if it was cancelled."""
         state = await self.controller.read_state()  # read first, so that a change which ends now shows in its outcome
         change = state.running
         outcome = await self.controller.records.outcome_of(request_id)
@@ -555,9 +529,7 @@ class ControllerService:
         return RequestState.WAITS if waits else RequestState.UNKNOWN, 0, ""
 
     async def _status(self) -> dict[str, Any]:
-        """Collect the dictionary that `shardkv ctrl status` shows: the numbers of the current and the next configuration,
-        the progress of moving shards, the old copies that are left to delete, and the changes that wait. The docstring of
-        `shardkv.ctrler.api` describes each key."""
+        """Collect the reply to STATUS. The docstring of `shardkv.ctrler.api` describes the keys."""
         status = await self.controller.status()
         pending = "" if status.next else PENDING_WORK_TEXT.get(await self.controller.pending_rebuild_or_restore(), "")
         now = trio.current_time()
@@ -619,8 +591,7 @@ class ControllerService:
     # --- the work of the leader --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Do the leader's work whenever this peer leads, and cancel that work when it stops leading. This runs until the
-        peer ends."""
+        """Do the leader's work whenever this peer leads, and cancel it when it stops leading. Run until the peer ends."""
         while True:
             if not self.group.is_leader():
                 self._drop_queue()
@@ -642,9 +613,7 @@ class ControllerService:
                 call.reply(reply)
 
     async def _lead(self) -> None:
-        """Do the leader's work, until this task is cancelled. First finish the change that the previous leader left
-        unfinished. Then carry out the queued changes one at a time, and delete moved shards at their old groups whenever
-        the queue is empty."""
+        """Finish the previous leader's change. Then run queued changes, and clean up when none waits, until cancelled."""
         current: int | None = await self._finish_running()
         self._state_is_current = True
         while True:
@@ -664,8 +633,7 @@ class ControllerService:
                 current = await self._finish_running()
 
     async def _finish_running(self) -> int:
-        """Finish the stored change if it is unfinished, and try again until that succeeds. Returns the number of the
-        configuration that is in force afterwards."""
+        """Finish the running change, if any, and retry until that succeeds. Return the number then in force."""
         last_logged = ""
         while (reply := decode_reply(await self._with_cleanup(self._init, _FINISH), 1)).code is not Code.OK:
             if reason_of(reply) != last_logged:
@@ -675,11 +643,9 @@ class ControllerService:
         return number_of(reply)
 
     async def _with_cleanup(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
-        """Run `work` and return its reply, or an error reply if it raises. `what` is the client's call or the name of the
-        background job that the work is for, for the log.
+        """Run `work` as `_guarded` does, and keep cleaning up meanwhile.
 
-        Meanwhile, keep telling groups to delete shards that earlier changes moved away, or to serve shards again whose
-        move was cancelled. `work` may wait for hours, and a group that comes back must be told these things soon.
+        `work` may wait for hours, and a group that comes back must get its tasks soon.
         """
 
         async def clean() -> None:
@@ -700,10 +666,10 @@ class ControllerService:
         return [int(Code.OK), (await self.controller.init_controller()).current.num]
 
     async def _identify(self, deadline_s: float) -> list[Any]:
-        """Give an identity to each group of the configuration that has none yet (`shardkv.ctrler.identities`), and return
-        an OK reply. A group's identity is a random number that tells it from another group that was started with the same
-        group number. Each group has `deadline_s` seconds to answer. A group usually gets its identity with its first
-        shard, so this is needed only after an upgrade, a rebuild of lost controllers, or the restore of a backup."""
+        """Give an identity to each member that lacks one, within `deadline_s`, and return an OK reply.
+
+        A group usually gets it with its first shard, so this is needed only after an upgrade, a rebuild or a restore.
+        """
         if gids := await self.controller.directory.groups_without_identity():
             await with_each(gids, lambda gid: self.controller.directory.identify(gid, deadline_s))
         return [int(Code.OK)]
@@ -714,9 +680,10 @@ class ControllerService:
         return [int(Code.OK), clean]
 
     async def _change(self, queued: QueuedChange[Call]) -> bool:
-        """Carry out one queued change of the configuration, and reply to all calls that asked for it. If the work is
-        interrupted, their clients are told to ask again. Returns False if the outcome is unknown, so that the caller must
-        look for an unfinished change in the store; otherwise True."""
+        """Carry out a queued change, and reply to all its calls. If the work is interrupted, tell them to ask again.
+
+        Returns False if the outcome is unknown, so that the caller must look for an unfinished change.
+        """
         reply = error(Code.MAYBE, REPLACED)
         try:
             reply = await self._with_cleanup(partial(self._carry_out, queued.request), queued.calls[0])
@@ -728,8 +695,7 @@ class ControllerService:
         return sent.code is not Code.MAYBE
 
     async def _carry_out(self, request: ChangeRequest) -> list[Any]:
-        """Make the change that a queued request asks for. Returns the OK reply, with the number of the configuration that
-        is current afterwards. `_guarded` turns exceptions into replies."""
+        """Make a change, and return the OK reply with the number then in force. `_guarded` turns exceptions into replies."""
         controller = self.controller
         match request:
             case Init(request_id, groups):
@@ -772,8 +738,7 @@ def _withdraw(name: str, grants: dict[str, Grant]) -> None:
 
 
 def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False) -> None:
-    """Create the data directory of a new controller peer, as `settings` describe it. Raises `CannotOpen` if the directory
-    exists already.
+    """Create the data directory of a new controller peer. Raises `CannotOpen` if it exists already.
 
     By default the peer can vote at once, which is only safe if its whole group is created together. With `forming`, it
     can vote only when the other peers have agreed. With `recover_to`, it replaces a peer whose disk is lost, and
@@ -802,8 +767,7 @@ def configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
 
 
 def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCaller]:
-    """Return a function that gives a client of a group, from the group's number and addresses. The function reuses its
-    clients, so that each of them remembers which peer leads its group."""
+    """Return a `GroupOf` that reuses its clients, so that each remembers which peer leads its group."""
     known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
     rng = SystemRandom()
 
@@ -819,8 +783,7 @@ def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCalle
 async def run_controller(
     settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
 ) -> None:
-    """Run a controller peer with these settings, until `stop` is set. `on_event` gets the events for the peer's log.
-    Leave out `hardware` to run on the real machine; tests pass a simulated one."""
+    """Run a controller peer until `stop` is set. `on_event` gets the events for its log; tests may simulate `hardware`."""
 
     def make_service(replica: Replica, server: GroupServer) -> ControllerService:
         return ControllerService(

@@ -1,5 +1,4 @@
-"""This module finds out how large the shards of a change are, which decides how each is copied. One STATUS call to a group
-gives the sizes of all its shards, so the answer is cached."""
+"""The sizes of a change's shards, which decide on live copies. One STATUS call gives all sizes of a group."""
 
 from __future__ import annotations
 
@@ -20,17 +19,11 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.replies import ShardStatus, statuses_of
 
 FRESH_S = 10.0
-"""The sizes of a group's shards are cached for this many seconds, before the group is asked again."""
+"""The time for which a group's sizes are cached."""
 
 
 class ShardSizes:
-    """This asks groups how large the shards are that they must hand over, and caches the answers. A shard's size decides
-    whether it is copied while clients use it, or simply taken out of service for its move. A wrong size can slow a move
-    down, but loses no data.
-
-    While a group is unreachable, `stored` is asked whether the change of the configuration that moves the shards still
-    runs.
-    """
+    """A cache of the sources' answers. A wrong size can slow a move down, but loses no data."""
 
     def __init__(self, stored: StoredChange) -> None:
         self._stored = stored
@@ -39,11 +32,9 @@ class ShardSizes:
         self._turns: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
 
     async def status_of(self, group: ShardGroup, shard: int) -> ShardStatus | None:
-        """Return the size and the state of a shard at `group`, from the cache if that is fresh. Returns None if the peer
-        that answered does not hold the shard, for example because it lags.
+        """Return a shard's size and state, or None if the answering peer does not hold it, for example because it lags.
 
-        This waits for an unreachable group. Meanwhile it raises `ChangeOver` if the change of the configuration that
-        moves the shard ends, and `ChangeOutdated` if the change is cancelled or the group gets new addresses.
+        Waits for an unreachable group, and meanwhile raises as `StoredChange.check` does.
         """
         async with self._turns[group.gid]:
             if trio.current_time() >= self._until.get(group.gid, -inf):
@@ -53,9 +44,11 @@ class ShardSizes:
         return self._known[group.gid].get(shard)
 
     async def frozen_first(self, moves: Sequence[Move]) -> list[Move]:
-        """Return the moves in the order in which they should run. Shards that an earlier controller has already frozen come
-        first, because their clients are waiting. Among those, the highest shard numbers come first, since the lower ones
-        are probably installed already. This waits only briefly for an unreachable group."""
+        """Sort the moves so that shards which are frozen already come first, because their clients are waiting.
+
+        Among those the highest come first, since the lower ones are probably installed. Waits only briefly for a silent
+        group.
+        """
 
         async def ask(source: ShardGroup) -> None:
             with suppress(KvError, ChangeOver, ChangeOutdated):  # the moves from this group will raise the same error

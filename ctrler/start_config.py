@@ -1,5 +1,4 @@
-"""When a controller peer starts, it notes in its journal which configuration it has recovered from its own disk. This
-module works out the number of that configuration."""
+"""The configuration that a starting controller has recovered from its own disk, for its journal."""
 
 from __future__ import annotations
 
@@ -20,8 +19,7 @@ from shardkv.store.overlay import Overlay
 
 
 def config_after(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | None]:
-    """Work out which configuration a controller has once the log `entries` are applied to its stored `state`. Returns the
-    number of the current configuration, and the number of the configuration that an unfinished change leads to, or None.
+    """Return the numbers of the configuration and of the running change (or None) once `entries` are applied to `state`.
 
     The entries are applied only in memory, and `state` stays as it is. The peer applies them for real later in its start,
     possibly together with entries from a leader. This implements `shardkv.raftlog.recovery.ConfigAfter`.

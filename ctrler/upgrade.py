@@ -1,5 +1,4 @@
-"""This module raises the *feature level* of a cluster: the version of the rules by which peers apply their logs
-(`shardkv.raftlog.levels`).
+"""The raising of a cluster's feature level (`shardkv.raftlog.levels`).
 
 The level of a cluster is that of its controllers. They raise their own first, between two changes, and then that of
 each group. So a change has one level from its beginning to its end, and no group gets ahead of the controllers.
@@ -28,13 +27,11 @@ OWN = remote_step("upgrade.controllers", "the controllers take a higher level")
 GROUP = remote_step("upgrade.group", "a group is told the cluster's level")
 
 GROUP_S = 10.0
-"""An upgrade waits this many seconds for a group to raise its feature level. Changes of the configuration wait
-meanwhile."""
+"""The wait for a group to raise its level. Changes wait meanwhile."""
 
 
 async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_S) -> None:
-    """Raise the feature level of one group to `level`, if it is lower. Raises `Refused` if the group cannot take that
-    level, and `Unavailable` if it does not answer within `deadline_s`."""
+    """Raise a group to `level`, if it is lower. Raises `Refused` if it cannot, and `Unavailable` after `deadline_s`."""
     GROUP.begin.reach()
     body = await group.call(Method.PEER_UPGRADE, [level], deadline_s=deadline_s, attempt_s=attempt_s)
     try:
@@ -47,8 +44,10 @@ async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_
 
 
 async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float) -> None:
-    """Check that a group which is about to join can run at the cluster's feature `level`, and try to raise the group to it.
-    Raises `Refused` if the group's level is higher or cannot be raised, and `Unavailable` if none of its peers answers."""
+    """Check that a joining group can run at the cluster's `level`, and try to raise it to that.
+
+    Raises `Refused` if its level is higher or cannot be raised, and `Unavailable` if none of its peers answers.
+    """
     group_level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=deadline_s, attempt_s=attempt_s))
     if group_level > level:
         raise Refused(
@@ -60,10 +59,11 @@ async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_
 
 
 async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) -> None:
-    """Raise the feature level of the controllers to `level`, and then that of these groups. The feature level is the
-    version of the rules by which peers apply their Raft logs. `own` reads and raises the level of the controllers' Raft
-    group. No change of the configuration may run meanwhile. Raises `Maybe` if the upgrade must be asked for again, and
-    `Refused` if the controllers or some groups stay at a lower level; the message names them."""
+    """Raise the controllers' level, `own`, to `level`, and then that of these groups. No change may run meanwhile.
+
+    Raises `Maybe` if the upgrade must be asked for again, and `Refused`, with their names, if the controllers or some
+    groups stay lower.
+    """
     OWN.begin.reach()
     try:
         await own.raise_to(level)
@@ -74,9 +74,7 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
 
 
 def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
-    """Turn a group's `reply` to the request to raise its feature level to `level` into an error message that says why it
-    cannot. The feature level is the version of the rules by which peers apply their Raft logs. Returns "" if the reply
-    says that the group has taken the level."""
+    """Word why the group's `reply` refuses `level`. Return "" if it has taken the level."""
     if reply.code is Code.OK:
         return ""
     why = reason_of(reply) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"

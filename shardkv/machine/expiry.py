@@ -31,29 +31,29 @@ removal that is not flushed yet. A start stays valid because no write sets an ex
 
 
 class Debt:
-    """Counts the rows with a ttl that clients write while expired rows wait to be removed."""
+    """The count of rows with a ttl that clients write while expired rows wait to be removed."""
 
     def __init__(self) -> None:
         self.has_backlog = False
-        """The last EXPIRE left expired rows behind."""
+        """Whether the last EXPIRE left expired rows behind."""
         self.rows = 0
         self._term = 0
 
     def add(self, rows: int, term: int) -> None:
-        """An entry of this term has written rows that expire. A new leader does not pay for its predecessor's entries."""
+        """Count the expiring rows of an entry of this term. A new leader does not pay for its predecessor's entries."""
         if term != self._term:
             self.rows, self._term = 0, term
         if self.has_backlog:
             self.rows += rows
 
     def take(self, term: int) -> int:
-        """How many EXPIREs the leader of this term must propose now."""
+        """Return how many EXPIREs the leader of this term must propose now, and deduct their rows."""
         count, self.rows = divmod(self.rows, ROWS_PER_EXPIRE)
         return count if term == self._term else 0
 
 
 def first_expiries(txn: ReadTxn, starts: Starts) -> Iterator[tuple[bytes, int]]:
-    """All scopes that have keys which expire, in order, and when the first one does."""
+    """Yield each scope that has expiring keys, in order, with its earliest expiry."""
     start = b""
     for scope in sorted(starts):
         yield from _first_between(txn, start, scope)
@@ -69,8 +69,10 @@ def _first_between(txn: ReadTxn, start: bytes | None, stop: bytes | None) -> Ite
 
 
 def remove_expired(txn: WriteTxn, shards: list[Contents], limit: int, starts: Starts) -> tuple[int, bool]:
-    """Remove at most `limit` rows that have expired by their shard's time, one from each shard in turn. Returns how many were
-    removed, and whether more are left."""
+    """Remove at most `limit` rows that have expired by their shard's time, one from each shard in turn.
+
+    Returns how many were removed, and whether more are left.
+    """
     due = list(islice(_in_turn(txn, shards, starts), limit + 1))
     size = 0
     for removed, (contents, name) in enumerate(due):

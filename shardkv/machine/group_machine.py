@@ -113,7 +113,7 @@ class GroupMachine(VersionedMachine):
         self._checked = False
 
     def shard_count(self, txn: ReadTxn) -> int:
-        """The number of shards. Raises `FormatMismatch` if the disk has another number, or a newer format."""
+        """Return the number of shards. Raises `FormatMismatch` if the disk has another number, or a newer format."""
         if not self._checked:
             stored = stored_shards(txn)
             if stored is not None and stored != self._shards:
@@ -124,13 +124,13 @@ class GroupMachine(VersionedMachine):
         return self._shards
 
     def missing(self) -> ShardRecord:
-        """The shard was never here."""
+        """Return the record of a shard that was never here."""
         return NO_SHARD
 
     # --- identity and epochs -----------------------------------------------------------------------------------------
 
     def identity(self, txn: ReadTxn) -> int:
-        """See `VersionedMachine`."""
+        """Return the group's identity, or 0. Raises `CorruptRecord`."""
         payload = txn.get(GROUP, _IDENTITY_KEY)
         try:
             return 0 if payload is None else checked_identity(loads_stored(payload))
@@ -138,7 +138,7 @@ class GroupMachine(VersionedMachine):
             raise CorruptRecord(GROUP, _IDENTITY_KEY, str(problem)) from problem
 
     def identify(self, txn: WriteTxn, command: Identify) -> list[Any]:
-        """See `Identify`."""
+        """Take the offered identity unless there is one, and reply with the group's. Refuse if a named shard is not here."""
         for at in range(0, len(command.shards), 2):
             shard = int.from_bytes(command.shards[at : at + 2], "big")
             if shard >= self.shard_count(txn) or self.record(txn, shard).state not in (State.SERVING, State.FROZEN):
@@ -148,14 +148,14 @@ class GroupMachine(VersionedMachine):
         return [int(Code.OK), self.identity(txn)]
 
     def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
-        """See `VersionedMachine`."""
+        """Store `epoch` if it is the highest so far. Return False if a higher one is stored."""
         seen = stored_epoch(txn)
         if epoch > seen:
             txn.put(GROUP, _EPOCH_KEY, dumps(epoch))
         return epoch >= seen
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
-        """See `VersionedMachine`, and `shardkv.replies.Holdings`."""
+        """Return the reply to LIST_SHARDS (`shardkv.replies.Holdings`)."""
         records = {shard: record for shard in recorded(txn) if (record := self.record(txn, shard)).num}
         by_age = sorted(records.values(), key=lambda record: record.num)
         addresses = {record.gid: list(record.addresses) for record in by_age if record.gid}
@@ -166,7 +166,7 @@ class GroupMachine(VersionedMachine):
         return [int(Code.OK), stored_epoch(txn), dumps(rows), [list(item) for item in sorted(addresses.items())]]
 
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """See `VersionedMachine`. It includes the epoch and the identity, if there are any."""
+        """Hash the state as `VersionedMachine` does, with the epoch and the identity if there are any."""
         digest, epoch = super().state_hash(txn), stored_epoch(txn)
         if identity := self.identity(txn):
             return blake2b(digest + dumps([epoch, identity]), digest_size=16).digest()
@@ -287,7 +287,7 @@ class GroupMachine(VersionedMachine):
         return [int(Code.OK), record.rows, record.size]
 
     def _store_page(self, txn: WriteTxn, shard: int, record: ShardRecord, page: CheckedPage) -> ShardRecord:
-        """Returns the record with the new counts."""
+        """Write a page's rows and sessions, and return the record with the new counts."""
         scope, rows = scope_of(shard, record), page.rows
         store_rows(txn, scope, rows)
         if page.sessions:
@@ -320,8 +320,7 @@ class GroupMachine(VersionedMachine):
     # --- reading a shard that moves ----------------------------------------------------------------------------------
 
     def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
-        """The reply to READ_SHARD: the entries after position `after`, first rows, then sessions. Raises
-        `CodecError`.
+        """Answer READ_SHARD with the entries after position `after`: first rows, then sessions. Raises `CodecError`.
 
         A frozen shard does not change. So all peers that have applied the freeze return the same page.
         """
@@ -343,7 +342,7 @@ class GroupMachine(VersionedMachine):
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
     ) -> list[Any]:
-        """The reply to READ_LIVE. `txn` must be the leader's latest view, which its notes describe. Raises `CodecError`."""
+        """Answer READ_LIVE. `txn` must be the leader's latest view, which its notes describe. Raises `CodecError`."""
         record = self.record(txn, self.checked_shard(txn, shard))
         if is_frozen_position(after):
             raise CodecError("not the position of a live copy")
@@ -374,7 +373,7 @@ class GroupMachine(VersionedMachine):
 
 
 def _carried(command: Control, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
-    """The patches and the entries of a command; only chunks have any. Raises `CodecError`."""
+    """Decode the patches and the entries of a command; only chunks have any. Raises `CodecError`."""
     if isinstance(command, LiveChunk):
         return checked_chunk(command, shards)
     after, entries = (command.after, command.entries) if isinstance(command, InstallChunk) else (b"", b"")
@@ -382,7 +381,7 @@ def _carried(command: Control, shards: int) -> tuple[list[tuple[bytes, bytes]], 
 
 
 def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecord) -> list[Any] | None:
-    """The reply, if the action is only to reply with an error."""
+    """Return the error reply if that is all that the action does, otherwise None."""
     match action:
         case Action.STALE:
             return error(Code.STALE, record.num)
@@ -396,13 +395,12 @@ def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecor
 
 
 def _as_of(record: ShardRecord, now_ms: int) -> ShardRecord:
-    """The record of a shard that moves away. If it has had keys that expire, its time goes along."""
+    """Bring the time in a departing shard's record up to `now_ms`, if the shard has had keys that expire."""
     return record._replace(time_ms=max(record.time_ms, now_ms + record.ahead_ms)) if record.time_ms else record
 
 
 def stored_shards(txn: ReadTxn) -> int | None:
-    """The number of shards that was stored; None before the first shard came. Raises `FormatMismatch` if the format
-    is newer."""
+    """Return the stored number of shards, or None before the first shard. Raises `FormatMismatch` for a newer format."""
     payload = txn.get(GROUP, _FORMAT_KEY)
     if payload is None:
         return None
@@ -416,7 +414,7 @@ def stored_shards(txn: ReadTxn) -> int | None:
 
 
 def stored_epoch(txn: ReadTxn) -> int:
-    """The highest epoch of the controllers that have sent a command (`shardkv.protocol.in_epoch`)."""
+    """Return the highest epoch of the controllers that have sent a command (`shardkv.protocol.in_epoch`)."""
     payload = txn.get(GROUP, _EPOCH_KEY)
     try:
         return 0 if payload is None else checked_int(loads_stored(payload), 1, MAX_EPOCH, "an epoch")
@@ -425,7 +423,7 @@ def stored_epoch(txn: ReadTxn) -> int:
 
 
 def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
-    """What the shard contains, or its unfinished copy."""
+    """Summarize the contents of a shard, or of its unfinished copy."""
     scope = scope_of(shard, record)
     counters = sessions.counters(txn, scope)
     # Sessions follow the rows in a copy, so a row is last only if there is no session.

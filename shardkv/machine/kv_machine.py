@@ -103,7 +103,7 @@ class _Place(NamedTuple):
 
 @lru_cache(maxsize=4)
 def _absent(shards: int) -> tuple[bytes, list[int]]:
-    """What `state_hash` takes for these shards if all are absent, and where the part of each begins."""
+    """Return the bytes that `state_hash` hashes if all shards are absent, and the offset of each shard's part."""
     parts = [dumps([shard, int(State.ABSENT), 0, None, []]) for shard in range(shards)]
     return b"".join(parts), [0, *accumulate(map(len, parts))]
 
@@ -113,7 +113,7 @@ def _not_sharded() -> list[Any]:
 
 
 def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
-    """Why a level does not have this command; "" if it has. "Unknown command" is what the programs of that level reply."""
+    """Return why `level` lacks this command, or "". "Unknown command" is what the programs of that level reply."""
     if isinstance(command, CodecError):
         return ""  # `apply` refuses it at every level
     kind = COMMANDS[type(command)]
@@ -150,7 +150,7 @@ class VersionedMachine:
         self._alarm_view: ReadTxn | None = None
         self._expire_after_ms = 0
         self._starts: tuple[ReadTxn | None, expiry.Starts] = None, {}
-        """With the view for which they are valid."""
+        """The view in which the starts of expiry scans were found, and those starts."""
         self._debt = expiry.Debt()
         self._recent: dict[int, RecentKeys] = {}
         self.notes = Notes()
@@ -160,7 +160,7 @@ class VersionedMachine:
     # --- what the subclasses define ----------------------------------------------------------------------------------
 
     def shard_count(self, txn: ReadTxn) -> int:
-        """The number of shards of the cluster. It never changes."""
+        """Return the cluster's number of shards, which never changes."""
         raise NotImplementedError
 
     def control(self, txn: WriteTxn, command: Control, at: AppliedAt) -> list[Any]:
@@ -168,21 +168,21 @@ class VersionedMachine:
         return _not_sharded()
 
     def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
-        """The reply to READ_SHARD: a page of a frozen shard. Raises `CodecError`."""
+        """Answer READ_SHARD with a page of a frozen shard. Raises `CodecError`."""
         return _not_sharded()
 
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
     ) -> list[Any]:
-        """The reply to READ_LIVE: a page of a live copy. Raises `CodecError`."""
+        """Answer READ_LIVE with a page of a live copy. Raises `CodecError`."""
         return _not_sharded()
 
     def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
-        """Controllers of this epoch have sent a command. False if they are older than others that were here."""
+        """Note the epoch of a controller's command. Return False if the group has seen a higher one."""
         return True
 
     def identity(self, txn: ReadTxn) -> int:
-        """That of the group (`shardkv.ctrler.identities`); 0 if it has none."""
+        """Return the group's identity (`shardkv.ctrler.identities`), or 0 if it has none."""
         return 0
 
     def identify(self, txn: WriteTxn, command: Identify) -> list[Any]:
@@ -190,22 +190,24 @@ class VersionedMachine:
         return _not_sharded()
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
-        """The reply to LIST_SHARDS."""
+        """Answer LIST_SHARDS."""
         return _not_sharded()
 
     def missing(self) -> ShardRecord:
-        """The record of a shard that has none."""
+        """Return the record to assume for a shard that has none stored."""
         raise NotImplementedError
 
     # --- StateMachine ------------------------------------------------------------------------------------------------
 
     def moves_shards(self, command: bytes) -> bool:
-        """Whether only the controllers may send this command."""
+        """Return whether only the controllers may send this command."""
         return moves_shards(command)
 
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
-        """The scope of the shard that a put or delete is for, if this group serves it. Otherwise None: the reply
-        "wrong group" says nothing about the operation, so no session may remember it."""
+        """Return the scope of a client's command, or None if this group does not serve its shard.
+
+        The reply "wrong group" says nothing about the operation, so no session may remember it.
+        """
         _, found, shard = self._decode(txn, command)
         if type(found) not in versioned.APPLY:
             return None
@@ -216,16 +218,18 @@ class VersionedMachine:
         return scope if record.state is _SERVING else None
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
-        """False for a command that is newer than `level`. To an older program that is no command, so no session may
-        remember it (`shardkv.raftlog.sessions`)."""
+        """Return False for a command that is newer than `level`.
+
+        To an older program that is no command, so no session may remember it (`shardkv.raftlog.sessions`).
+        """
         return not _too_new(command, self._decode(txn, command)[1], level)
 
     def _state_replaced(self) -> None:
-        """A snapshot was installed (`shardkv.raftlog.rsm`). The notes lack the entries that it has skipped."""
+        """Drop the notes after a snapshot was installed (`shardkv.raftlog.rsm`): they lack the entries that it skipped."""
         self.notes = Notes()
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
-        """See `StateMachine.apply`. The reply is encoded."""
+        """Apply a command, and return the encoded reply. See `StateMachine.apply`."""
         last = self._last
         _, found, shard = last if last[0] is command else self._decode(txn, command)
         # Peers with an older program refuse a command above the entry's level, and all peers must reach the same state.
@@ -313,11 +317,11 @@ class VersionedMachine:
                     self.watchers.look_again(shard)
 
     def for_client(self, reply: bytes) -> bytes:
-        """A reply of `apply` as it is sent."""
+        """Convert a reply of `apply` to the form that is sent, with its reason in words."""
         return reasons.worded(reply)
 
     def _begin(self, txn: ReadTxn, shard: int) -> versioned.Contents | ShardRecord:
-        """The contents of a shard, to change them. If this group does not serve it, only its record."""
+        """Open a shard's contents for changes until `settle`. If this group does not serve it, return only its record."""
         record = self.record(txn, shard)
         if record.state is not _SERVING:
             return record
@@ -337,8 +341,10 @@ class VersionedMachine:
     # --- expiry ------------------------------------------------------------------------------------------------------
 
     def _expiries(self, txn: ReadTxn) -> list[tuple[int, int, int]]:
-        """The shards that are served here and have keys that expire. Each comes with two times of the group: when it needs
-        an EXPIRE (0 if a key has expired already), and when its first key expires."""
+        """List the served shards that have expiring keys, each with two times of the group.
+
+        The first is when it needs an EXPIRE (0 if a key has expired already), and the second when its first key expires.
+        """
         served = []
         view, starts = self._starts
         for scope, first in expiry.first_expiries(txn, starts if view is txn else {}):
@@ -350,8 +356,7 @@ class VersionedMachine:
         return served
 
     def _expire(self, txn: WriteTxn, at: AppliedAt) -> bool:
-        """Let keys expire whose time has come. In all shards at once, but only a limited number of rows is removed.
-        True if more are left."""
+        """Expire the due keys of all shards, but remove only a limited number of rows. Return whether more are left."""
         if self._starts[0] is not txn:  # the starts of the scans hold only for the view that they were found in
             self._starts = txn, {}
         due: list[tuple[int, int, int, versioned.Contents]] = []
@@ -381,7 +386,7 @@ class VersionedMachine:
         return more
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
-        """When the next key expires, or earlier."""
+        """Return the alarm for the next EXPIRE, which may be early, or None if no key expires."""
         if self._alarm_view is not txn:
             self._alarm_view = txn
             self._next_expiry_ms = min((due for _, due, _ in self._expiries(txn)), default=versioned.NEVER_MS)
@@ -409,12 +414,14 @@ class VersionedMachine:
         return dumps([*error(Code.REFUSED, _WORDS[why]), tick])
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
-        """Nothing to do."""
+        """Return False: this machine has no background work."""
         return False
 
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """A hash of 16 bytes over the records and the sessions of all shards. It does not depend on how a shard came
-        here: incarnations and unfinished copies are left out."""
+        """Hash the records and sessions of all shards to 16 bytes.
+
+        The hash does not depend on how a shard came here: incarnations and unfinished copies are left out.
+        """
         shards = self.shard_count(txn)
         digest = blake2b(dumps([shards]), digest_size=16)
         (absent, begins), hashed = _absent(shards), 0
@@ -434,8 +441,7 @@ class VersionedMachine:
     # --- reads, each checks the shard's owner in the view that it reads ----------------------------------------------
 
     def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
-        """The reply to a method that reads, from the view `txn`. `now_ms` is the group's time. If the read
-        finds a key that must expire by then, the result is `DUE`.
+        """Answer a reading method from the view `txn`. Return `DUE` if a key must expire by `now_ms`, the group's time.
 
         All but READ_SHARD, STATUS and IDENTITY need the latest view of the leader. These work in any view of any peer.
         """
@@ -474,7 +480,7 @@ class VersionedMachine:
             return DUE
 
     def get(self, txn: ReadTxn, key: bytes, now_ms: int = 0) -> list[Any]:
-        """The reply to GET."""
+        """Answer GET."""
         shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
@@ -482,7 +488,7 @@ class VersionedMachine:
         return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
 
     def ttl(self, txn: ReadTxn, key: bytes, now_ms: int, *, as_time: bool = False) -> list[Any]:
-        """The reply to TTL, or with `as_time` to EXPIRY."""
+        """Answer TTL, or with `as_time` EXPIRY."""
         shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
@@ -498,7 +504,7 @@ class VersionedMachine:
     def watch(
         self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
     ) -> list[Any]:
-        """The reply to WATCH, as it is now. Raises `CodecError`."""
+        """Answer WATCH with the keys that have changed after the position `after`, without waiting. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
         watch = Watch(shard, prefix, exact)
         _, record, scope = self._place(txn, shard)
@@ -534,7 +540,7 @@ class VersionedMachine:
     def changes(
         self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
     ) -> list[Any]:
-        """The reply to CHANGES. Raises `CodecError`."""
+        """Answer CHANGES like WATCH, and add whether no change or removal of an expired row is left. Raises `CodecError`."""
         reply = self.watch(txn, shard, prefix, exact, after, now_ms)
         if reply[0] == Code.OK:
             _, record, scope = self._place(txn, shard)
@@ -542,7 +548,7 @@ class VersionedMachine:
         return reply
 
     def get_many(self, txn: ReadTxn, keys: list[bytes], now_ms: int = 0) -> list[Any]:
-        """The reply to GET_MANY."""
+        """Answer GET_MANY. Keys that do not fit into the reply get LATER."""
         replies: list[list[Any]] = []
         size = 0
         for key in keys:
@@ -567,7 +573,7 @@ class VersionedMachine:
         *,
         expiry: bool = False,
     ) -> list[Any]:
-        """The reply to SCAN. Raises `CodecError`."""
+        """Answer SCAN. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
         record = self.record(txn, shard)
         if record.state is not _SERVING:
@@ -577,7 +583,7 @@ class VersionedMachine:
         return versioned.scan(txn, scope, start, stop, limit, max_bytes, record.time_ms, now_ms, ahead_ms)
 
     def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
-        """The state of every shard, in order. With `held`, absent shards are left out, but for the last shard."""
+        """List the state of every shard, in order. With `held`, leave out absent shards, but for the last shard."""
         table = []
         for shard in self._held(txn) if held else list(range(self.shard_count(txn))):
             record = self.record(txn, shard)
@@ -591,15 +597,15 @@ class VersionedMachine:
     # --- records -----------------------------------------------------------------------------------------------------
 
     def record(self, txn: ReadTxn, shard: int) -> ShardRecord:
-        """The shard's record in this view."""
+        """Return the shard's record in this view."""
         return self._place(txn, shard).record
 
     def records(self, txn: ReadTxn, shards: slice) -> list[ShardRecord]:
-        """The records of some shards."""
+        """Return the records of a range of shards."""
         return [self.record(txn, shard) for shard in range(self.shard_count(txn))[shards]]
 
     def _held(self, txn: ReadTxn) -> list[int]:
-        """The shards that have a record, and the last shard, in order. All others are absent."""
+        """List the shards that have a record, and the last shard, in order. All others are absent."""
         last = self.shard_count(txn) - 1
         return [*(shard for shard in recorded(txn) if shard < last), last]
 
@@ -627,7 +633,7 @@ class VersionedMachine:
         return int(shard)
 
     def _decode(self, txn: ReadTxn, data: bytes) -> tuple[bytes, Command | CodecError, int]:
-        """`data`, its command, and the shard of the command's key."""
+        """Return `data`, its command or the error of decoding it, and the shard of its keys. Cache the last result."""
         last = self._last
         if last[0] is not data:
             command: Command | CodecError
@@ -652,28 +658,27 @@ class VersionedMachine:
 
 
 def wrong_group(record: ShardRecord) -> list[Any]:
-    """The reply for a shard that is not served here. It says where the shard went, if that is known."""
+    """Make the reply for a shard that is not served here. It says where the shard went, if that is known."""
     if record.gid is None:
         return error(Code.WRONG_GROUP, record.num, None, None)
     return error(Code.WRONG_GROUP, record.num, record.gid, list(record.addresses))
 
 
 def kvsrv_tables(machine: VersionedMachine) -> tuple[str, ...]:
-    """The tables of a kvsrv's only database. It has no log, and never installs a snapshot."""
+    """Return the tables of a kvsrv's only database. It has no log, and never installs a snapshot."""
     return ("meta", *machine.tables)
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class KvMachine(VersionedMachine):
-    """Versioned keys and values without sharding, for kvsrv and kvraft. There is one shard, which is always served
-    here."""
+    """The state machine of kvsrv and kvraft. It has one shard, which is always served here."""
 
     def shard_count(self, txn: ReadTxn) -> int:
-        """One."""
+        """Return 1."""
         return 1
 
     def missing(self) -> ShardRecord:
-        """Served, and empty."""
+        """Return the record of an empty shard that is served."""
         return ShardRecord(State.SERVING)
 
 

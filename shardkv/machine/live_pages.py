@@ -48,7 +48,7 @@ class _Patches(NamedTuple):
 
 
 def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, max_bytes: int) -> _Patches:
-    """At least one patch, if there is any."""
+    """Read the patches after `mark` for the keys up to `position`: as many as fit, but at least one if there is any."""
     patches: list[tuple[bytes, bytes]] = []
     room = max_bytes
     for key, changed, old_bytes in notes.after(mark, position[1:]) if position else []:
@@ -64,8 +64,11 @@ def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, m
 def live_reply(
     txn: ReadTxn, notes: ShardNotes | None, frozen_end: bytes | None, after: bytes, max_bytes: int, rows_first: bool
 ) -> list[Any]:
-    """The reply to READ_LIVE. `frozen_end` is the last position of a frozen shard, None while the shard is served.
-    `rows_first` says what the page gets if its patches and rows are too large together."""
+    """Answer READ_LIVE with the patches and rows that follow the live position `after`.
+
+    `frozen_end` is the last position of a frozen shard, None while the shard is served. `rows_first` says what the page
+    gets if its patches and rows are too large together.
+    """
     position, mark = split_position(after)
     if notes is None or (position and not notes.since <= mark <= notes.until):
         return error(Code.BEHIND, 0)  # this peer cannot tell which copied keys have changed, so the copy starts again
@@ -100,7 +103,7 @@ def live_reply(
 
 
 def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
-    """The patches as (key, payload), and the new entries. Raises `CodecError`."""
+    """Decode a chunk to its patches, as (key, payload), and its new entries. Raises `CodecError`."""
     after, reached = split_position(chunk.after)[0], split_position(chunk.reached)[0]
     page = checked_page(chunk.entries, after, chunk.shard, shards)
     if is_frozen_position(chunk.after) or (reached != page.last if page.last else reached > after):

@@ -19,29 +19,29 @@ _COPY_DIFFERS = "or their contents differ; the copy starts again"
 
 
 def wrong_state(step: str, shard: int, num: int, record: ShardRecord) -> list[Any]:
-    """The reply to a step that the shard's record does not allow."""
+    """Make the reply to a step that the shard's record does not allow."""
     never_had_it = record.state is State.ABSENT and record.num == 0
     why = _NEVER_HAD_IT if never_had_it else f"it is {record.state.name.lower()} at num {record.num}"
     return error(Code.REFUSED, f"{step} of shard {shard} at num {num}: {why}")
 
 
 def another_group(missing: int | None = None) -> list[Any]:
-    """The reply of a group that lacks the identity that the controllers expect, or the shard `missing`."""
+    """Make the reply of a group that lacks the identity that the controllers expect, or the shard `missing`."""
     why = "" if missing is None else f"it does not hold shard {missing}: "
     return error(Code.REFUSED, why + _ANOTHER_GROUP)
 
 
 def has_lost_it(reply: Reply) -> bool:
-    """Whether the source says that it never had the shard, or the target that it is not meant: it runs on new disks."""
+    """Return whether a group runs on new disks: as a source it never had the shard, or as a target it is not meant."""
     return reply.code is Code.REFUSED and reason_of(reply).endswith((_NEVER_HAD_IT, _ANOTHER_GROUP))
 
 
 def wrong_copy(shard: int, staged: Summary, wanted: Summary) -> list[Any]:
-    """The reply to an INSTALL whose summary is not that of the copy."""
+    """Make the reply to an INSTALL whose summary is not that of the copy."""
     counts = f"{staged.rows} rows, {staged.sessions} sessions staged, not the source's {wanted.rows}, {wanted.sessions}"
     return error(Code.REFUSED, f"shard {shard}: {counts}, {_COPY_DIFFERS}")
 
 
 def is_wrong_copy(body: list[Any]) -> bool:
-    """Whether this reply is from `wrong_copy`."""
+    """Return whether this reply is from `wrong_copy`."""
     return bool(body[0] == Code.REFUSED and body[1].endswith(_COPY_DIFFERS))

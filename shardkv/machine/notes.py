@@ -22,7 +22,7 @@ _COUNT_BITS = 32
 
 
 def _end_of(index: int) -> int:
-    """A mark above all changes of this entry, and below those of the next."""
+    """Return a mark above all changes of this entry, and below those of the next."""
     return (index + 1) << _COUNT_BITS
 
 
@@ -41,12 +41,12 @@ class ShardNotes:
         self._keys: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
 
     def enter(self, index: int) -> None:
-        """The next changes are those of this entry."""
+        """Give the following changes the marks of the entry `index`."""
         if self.until != _end_of(index):
             self._mark, self.until = _end_of(index - 1), _end_of(index)
 
     def add(self, key: bytes, old_bytes: int) -> None:
-        """The row of a key has changed. It had `old_bytes` before."""
+        """Note a change of a key whose row had `old_bytes`. Drop the oldest notes beyond `max_bytes`."""
         self._mark += 1
         known = self._keys.pop(key, None)
         if known is None:
@@ -60,8 +60,10 @@ class ShardNotes:
             self.since = max(self.since, mark)
 
     def after(self, mark: int, last_key: bytes) -> list[tuple[bytes, int, int]]:
-        """The keys up to `last_key` that have changed after `mark`, the oldest change first. Each comes with its mark, and
-        the size of the largest row that the target may have for it."""
+        """List the keys up to `last_key` that have changed after `mark`, the oldest change first.
+
+        Each comes with its mark, and the size of the largest row that the target may have for it.
+        """
         newest_first = []
         for key, (changed, old_bytes) in reversed(self._keys.items()):
             if changed <= mark:
@@ -84,12 +86,12 @@ class Notes:
         notes.renewed_ms = now_ms
 
     def of(self, shard: int, scope: bytes) -> ShardNotes | None:
-        """The notes for this incarnation of a shard."""
+        """Return the notes for this incarnation of a shard, if there are any."""
         notes = self.shards.get(shard)
         return notes if notes is not None and notes.scope == scope else None
 
     def enter(self, index: int, now_ms: int) -> None:
-        """Call this before each command while there are notes."""
+        """Advance to the entry `index`, and drop abandoned notes. Call this before each command while there are notes."""
         if index != self._index:
             self._index = index
             self.shards = {shard: one for shard, one in self.shards.items() if now_ms - one.renewed_ms < NOTES_MS}

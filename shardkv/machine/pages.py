@@ -61,8 +61,10 @@ class Page(NamedTuple):
 def page_of(
     rows: Iterable[tuple[bytes, bytes]], max_bytes: int, skip: int = 0, then: Iterable[tuple[bytes, bytes]] = ()
 ) -> Page:
-    """As many (key, stored row) as fit, and `then` sessions; at least one entry. The first `skip` bytes of each key are left
-    out."""
+    """Fill a page with (key, stored row), and `then` sessions: as many as fit, but at least one entry.
+
+    The first `skip` bytes of each key are left out.
+    """
     items: list[bytes] = []
     room = max_bytes
     for kind, entries, begin in ((ROW, rows, skip), (SESSION, then, 0)):
@@ -77,7 +79,7 @@ def page_of(
 
 
 def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_sessions: bool = True) -> Page:
-    """The page of a scope that follows position `after`."""
+    """Read the page of a scope that follows position `after`."""
     rows: Iterable[tuple[bytes, bytes]] = ()
     then: Iterable[tuple[bytes, bytes]] = ()
     if after < SESSION:
@@ -88,7 +90,7 @@ def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_
 
 
 def shard_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:
-    """The OK reply to READ_SHARD, for the page that follows position `after`."""
+    """Make the OK reply to READ_SHARD, for the page that follows position `after`."""
     last = page.last or after
     return [int(Code.OK), pack_summary(summary), page.entries, last, last < summary.last]
 
@@ -103,15 +105,15 @@ class Rows(NamedTuple):
     payloads: list[bytes]
 
     def size(self) -> int:
-        """Their part in the size of a shard."""
+        """Return the bytes that these rows add to the size of a shard."""
         return sum(map(len, self.keys)) + sum(map(len, self.payloads)) - VERSION_BYTES * len(self.keys)
 
     def hashes(self) -> list[int]:
-        """The `row_hash` of each."""
+        """Return the `row_hash` of each row."""
         return row_hashes(self.keys, self.payloads)
 
     def expiring(self) -> list[tuple[bytes, bytes]]:
-        """(key, stored row) of those that expire."""
+        """Return (key, stored row) for the rows that expire."""
         if max(self.payloads, default=b"") < _EXPIRING:
             return []
         return [row for row in zip(self.keys, self.payloads, strict=True) if row[1] >= _EXPIRING]
@@ -143,7 +145,7 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
 
 
 def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
-    """True only if `check_entry` accepts each row."""
+    """Check all rows at once. Return True only if `check_entry` would accept each."""
     keys, payloads = rows
     if not keys:
         return True

@@ -17,7 +17,7 @@ from shardkv.raftlog.codec import dumps, loads_stored
 
 
 class Reason(IntEnum):
-    """Each text begins with the details that follow the number."""
+    """The reasons why a transaction is impossible. Each docstring begins with the details that follow the number."""
 
     WORK = 1
     """[limit] It reads and writes too many bytes."""
@@ -46,12 +46,12 @@ _ENCODED_CODES = frozenset(dumps(code) for code in _CODES)
 
 
 def impossible(reason: Reason, *details: bytes | int) -> list[Any]:
-    """The reply for a transaction that cannot be done, as level 2 keeps it."""
+    """Make the reply for a transaction that cannot be done, as level 2 keeps it."""
     return error(_WORDS[reason][0], [int(reason), *details])
 
 
 def in_words(reply: list[Any]) -> list[Any]:
-    """The reply with words in the place of its reason. Other replies stay as they are."""
+    """Replace the numbered reason in a reply by its words. Return other replies as they are."""
     if reply[0] not in _CODES or type(reply[1]) is not list:
         return reply
     reason, *details = reply[1]
@@ -59,10 +59,10 @@ def in_words(reply: list[Any]) -> list[Any]:
 
 
 def is_overflow(why: str) -> bool:
-    """Whether these are the words of `Reason.SUM`."""
+    """Return whether these are the words of `Reason.SUM`."""
     return why.endswith(_WORDS[Reason.SUM][1].partition("}")[2])
 
 
 def worded(reply: bytes) -> bytes:
-    """The same for an encoded reply. Its second byte is its code, so nearly none is decoded."""
+    """Apply `in_words` to an encoded reply. Its second byte is its code, so few replies need decoding."""
     return dumps(in_words(loads_stored(reply))) if reply[1:2] in _ENCODED_CODES else reply

@@ -1,5 +1,4 @@
-"""This module defines how the state of a shard changes in one group while shards move, and how that state is stored (MIT
-6.5840 lab 5, "shardgrp").
+"""The states of a shard in one group, their transitions, and their stored format (MIT 6.5840 lab 5, "shardgrp").
 
     absent --install--> serving --freeze--> frozen --delete--> deleted
        any dead state --chunk--> staging --install--> serving
@@ -65,14 +64,14 @@ _RESTARTS = 1 << 16
 
 
 class State(IntEnum):
-    """This says what one group holds of a shard. The numbers are stored on disk, so they must not change."""
+    """The state of a shard in one group. The numbers are stored on disk, so they must not change."""
 
     ABSENT = 0
     """The shard has never been in this group, and has no record here."""
     STAGING = 1
     """The shard is being copied to this group, which does not serve it yet."""
     SERVING = 2
-    """This group serves the shard's reads and writes."""
+    """The group serves the shard's reads and writes."""
     FROZEN = 3
     """The shard is moving to another group. Nobody can change it, but the controller can read it page by page."""
     DELETED = 4
@@ -80,9 +79,11 @@ class State(IntEnum):
 
 
 class Event(Enum):
-    """An event is a kind of request by which a controller asks a group to change the state of a moving shard. FREEZE
-    stops serving it, CHUNK adds a part to an incoming copy, and INSTALL serves that copy. DELETE drops a copy that is not
-    served, REVOKE also drops one that is, and KEEP serves the shard again after a cancelled move."""
+    """A kind of request by which a controller changes the state of a shard.
+
+    FREEZE stops serving it, CHUNK adds a part to an incoming copy, and INSTALL serves that copy. DELETE drops a copy that
+    is not served, REVOKE also drops one that is, and KEEP serves the shard again after a cancelled move.
+    """
 
     FREEZE = auto()
     CHUNK = auto()
@@ -93,9 +94,7 @@ class Event(Enum):
 
 
 class Relation(Enum):
-    """This says whether a controller's request about a shard is outdated, belongs to the shard's latest move, or begins a
-    later one. It compares the configuration number in the request with the highest one that the group has stored for that
-    shard: LOWER, SAME or HIGHER."""
+    """An event's number compared with the record's: it is outdated, belongs to the latest move, or begins a later one."""
 
     LOWER = "<"
     SAME = "="
@@ -103,9 +102,7 @@ class Relation(Enum):
 
 
 class Action(Enum):
-    """An action says what a group does when a controller sends it a step of a shard's move, such as to stop serving the
-    shard or to delete it. It covers both the change to the shard and the reply. `TABLE` chooses the action from the
-    shard's state and the request."""
+    """A group's response to an event: the change to the shard, and the reply. `TABLE` chooses it."""
 
     STALE = "stale"
     """The request is outdated. Change nothing, and reply STALE with the configuration number in the shard's record."""
@@ -196,18 +193,14 @@ TABLE[State.SERVING, Event.REVOKE, Relation.SAME] = Action.DELETE
 
 
 def relation(num: int, stored: int) -> Relation:
-    """Return whether `num`, the configuration number in a controller's request about a shard, is lower than, equal to or
-    higher than `stored`, the highest number that the group has stored for that shard. A lower number means that the
-    request is outdated."""
+    """Compare an event's `num` with the number that is `stored` in the shard's record."""
     if num == stored:
         return Relation.SAME
     return Relation.LOWER if num < stored else Relation.HIGHER
 
 
 def draw() -> str:
-    """Return the rules by which a group answers a controller's requests about a shard, as a text table for people to
-    read. Each row is a state of the shard, together with whether the request's configuration number is lower than, equal
-    to or higher than the stored one. Each column is a kind of request, and each cell names the group's action."""
+    """Return `TABLE` as text, with a row for each state and relation, and a column for each event."""
     heads = ["state", "num", *(event.name.lower() for event in Event)]
     lines = [heads]
     for state in State:
@@ -226,7 +219,7 @@ def draw() -> str:
 
 
 class ShardRecord(NamedTuple):
-    """A group stores this record for each shard that it holds or has held: the shard's state, and a summary of its rows.
+    """The stored state and summary of a shard that the group holds or has held.
 
     `num` is the greatest configuration number that has changed the record. `incarnation` identifies the present copy of the
     rows. `rows`, `size` (in bytes) and `hash` (the sum of the rows' hashes modulo 2^128) describe that copy. `gid` and
@@ -258,7 +251,7 @@ class ShardRecord(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """Return the hash of the shard's rows as 16 big-endian bytes."""
+        """The hash of the shard's rows as 16 big-endian bytes."""
         return self.hash.to_bytes(16, "big")
 
 
@@ -266,21 +259,17 @@ NO_SHARD = ShardRecord()
 
 
 def recorded(txn: ReadTxn) -> list[int]:
-    """Return the numbers of the shards that have a record in this group, in ascending order. In a large cluster, these are
-    only a few of all shards."""
+    """List the shards that have a record in this group, in ascending order. In a large cluster, they are few."""
     return [int.from_bytes(key, "big") for key, _ in txn.scan(SHARDS)]
 
 
 def scope_of(shard: int, record: ShardRecord) -> bytes:
-    """Return the key prefix under which a group stores a shard's rows and client sessions (which detect repeated
-    requests). It consists of the shard's number and of the number of its present copy, from `record`. So a new copy of
-    the shard never mixes with leftovers of an earlier one."""
+    """Return the scope of the shard's present incarnation, which keeps it apart from leftovers of earlier ones."""
     return _SCOPE.pack(shard, record.incarnation)
 
 
 def incarnation_of(num: int, restarts: int = 0) -> int:
-    """Return the number that identifies a copy of a shard. The copy is made for configuration `num`, and has been started
-    again from nothing `restarts` times."""
+    """Return the incarnation of a copy for configuration `num` that has started again `restarts` times."""
     assert 0 <= restarts < _RESTARTS, f"the copy of change {num} was started again {restarts} times"
     return num * _RESTARTS + restarts
 
@@ -314,8 +303,7 @@ def encode_record(record: ShardRecord) -> bytes:
 
 
 def decode_record(shard: int, payload: bytes) -> ShardRecord:
-    """Decode the stored bytes of a shard's record. Raises `CorruptRecord` if they are damaged, and `FormatMismatch` if a
-    newer program has written them."""
+    """Decode a shard's record. Raises `CorruptRecord` if it is damaged, and `FormatMismatch` if it is too new."""
     key = u16(shard)
     try:
         first, incarnation, rows, size, digest, *counts = _HEAD.unpack_from(payload)

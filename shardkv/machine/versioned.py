@@ -88,7 +88,7 @@ _EXPIRES = 1 << 63
 _KEY_LENGTH = Struct(">H")
 _KEY_LENGTHS = [_KEY_LENGTH.pack(length) for length in range(MAX_KEY_BYTES + 1)]
 _NO_ROW = blake2b(digest_size=16)
-"""To copy it is faster than to make a new one."""
+"""An empty hash. Copying it is faster than making a new one."""
 
 
 # --- rows ------------------------------------------------------------------------------------------------------------
@@ -103,14 +103,14 @@ class StoredRow(NamedTuple):
 
 
 def row_hash(key: bytes, payload: bytes) -> int:
-    """The part of a row in its shard's hash."""
+    """Return a row's part in its shard's hash."""
     digest = _NO_ROW.copy()
     digest.update(_KEY_LENGTH.pack(len(key)) + key + payload)
     return int.from_bytes(digest.digest(), "big")
 
 
 def row_hashes(keys: list[bytes], payloads: list[bytes]) -> list[int]:
-    """The `row_hash` of each row, in two thirds of the time. The keys must be valid."""
+    """Return the `row_hash` of each row, in two thirds of the time. The keys must be valid."""
     digests = []
     fresh, lengths = _NO_ROW.copy, _KEY_LENGTHS
     for key, payload in zip(keys, payloads, strict=True):
@@ -121,14 +121,14 @@ def row_hashes(keys: list[bytes], payloads: list[bytes]) -> list[int]:
 
 
 def encode_row(version: int, value: bytes, expires_ms: int = 0) -> bytes:
-    """A row as it is stored."""
+    """Encode a row as it is stored."""
     if expires_ms:
         return _TIMED.pack(version | _EXPIRES, expires_ms) + value
     return _VERSION.pack(version) + value
 
 
 def decode_row(scope: bytes, key: bytes, payload: bytes) -> StoredRow:
-    """The inverse of `encode_row`. Raises `CorruptRecord`."""
+    """Decode a stored row. Raises `CorruptRecord`."""
     if len(payload) < _VERSION.size or (payload[0] & 0x80 and len(payload) < _TIMED.size):
         raise CorruptRecord(ROWS, scope + key, f"a row of {len(payload)} bytes")
     if payload[0] & 0x80:
@@ -138,7 +138,7 @@ def decode_row(scope: bytes, key: bytes, payload: bytes) -> StoredRow:
 
 
 def version_of(scope: bytes, key: bytes, payload: bytes) -> int:
-    """The version in a stored row. Raises `CorruptRecord`."""
+    """Return the version in a stored row. Raises `CorruptRecord`."""
     if len(payload) < VERSION_BYTES:
         raise CorruptRecord(ROWS, scope + key, f"a row of {len(payload)} bytes")
     version: int = _VERSION.unpack_from(payload)[0]
@@ -146,7 +146,7 @@ def version_of(scope: bytes, key: bytes, payload: bytes) -> int:
 
 
 def is_row(payload: bytes, most: int) -> bool:
-    """Whether bytes from another group are a valid row with a value of at most `most` bytes."""
+    """Return whether bytes from another group are a valid row with a value of at most `most` bytes."""
     try:
         version, value, _ = decode_row(b"", b"", payload)
     except CorruptRecord:
@@ -158,8 +158,7 @@ def is_row(payload: bytes, most: int) -> bool:
 
 
 class Contents:
-    """What a shard contains while commands change it. So the shard's record is written once for many changes. `recent`
-    gets the keys that change."""
+    """A shard's counts while commands change it, so that its record is written once. `recent` gets the changed keys."""
 
     __slots__ = (
         "_before",
@@ -194,11 +193,11 @@ class Contents:
         """How many rows that expire were added here. See `ROW_WORK_BYTES`. A renewal adds none."""
         self.recent = recent if recent is not None else RecentKeys(self.scope, record.changes)
         self.notes: ShardNotes | None = None
-        """While the shard is copied. Unlike `recent` it also gets the keys of which only the expiry changes."""
+        """The notes, during a live copy. Unlike `recent`, they also get the keys of which only the expiry changes."""
         self._before = record
 
     def count(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """The row of a key has changed. None stands for no row."""
+        """Update the counts, the hash and the notes for a changed row. None stands for no row."""
         if self.notes is not None:
             self.notes.add(key, 0 if old is None else len(old))
         if new is not None and old is not None:
@@ -214,7 +213,7 @@ class Contents:
             self.hash -= row_hash(key, old)
 
     def record(self) -> ShardRecord:
-        """The shard's record with the present counts."""
+        """Return the shard's record with the present counts."""
         state, num, incarnation, _, _, _, gid, addresses, position, _, _, _, ahead_ms, floor = self._before
         held = self.rows, self.size, self.hash % HASH_MODULUS
         counts = self.changes, self.removed, self.time_ms
@@ -223,8 +222,7 @@ class Contents:
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def current(self, txn: WriteTxn, key: bytes, now_ms: int) -> bytes | None:
-        """The stored row of a key, None if it is missing. If it has expired, it is removed. `now_ms` is the shard's time at
-        this log entry."""
+        """Return a key's stored row, or None. Remove it if it has expired by `now_ms`, the shard's time at this entry."""
         payload = txn.get(ROWS, self.scope + key)
         if payload and payload[0] & 0x80:
             self.time_ms = max(self.time_ms, now_ms)
@@ -257,7 +255,7 @@ class Contents:
         self.removed = self.changes
 
     def next_version(self, before: int) -> int:
-        """The version that a write gives to a key. `before` is its stored one, 0 if it is missing."""
+        """Return the version that a write gives to a key. `before` is its stored one, 0 if it is missing."""
         return max(before or self.removed, self.floor) + 1
 
     def changed(self, key: bytes) -> None:
@@ -267,7 +265,7 @@ class Contents:
 
 
 def expiry_key(scope: bytes, key: bytes, payload: bytes) -> bytes:
-    """The key in `expiry` of a row that expires."""
+    """Return an expiring row's key in the table `expiry`."""
     return scope + payload[VERSION_BYTES : _TIMED.size] + key
 
 
@@ -357,7 +355,7 @@ class _Transaction:
             self._cell(key)
 
     def holds(self, check: Check) -> bool:
-        """Whether a check is true now."""
+        """Return whether a check is true now."""
         cell = self._cell(check.key)
         if check.version is not None and check.version != cell.version:
             return False
@@ -409,7 +407,7 @@ class _Transaction:
                 return [holds, *(self.do(inner) for inner in (steps if holds else otherwise))]
 
     def _expire_if(self, step: ExpireIfStep, cell: _Cell) -> int:
-        """1 if it was done, otherwise 0."""
+        """Store the step's value, if any. Set the expiry if the key exists and meets `step.only`; return 1 if so, else 0."""
         if step.value is not None:
             self._write(cell, step.value)
         new_ms = self._expires(step.ttl_ms)
@@ -489,8 +487,11 @@ class _Transaction:
 
 
 def _put_all(txn: WriteTxn, contents: Contents, steps: Sequence[Step]) -> list[int] | None:
-    """The results of steps that only store values, as those of `put_many` do, in a third of the time of `_Transaction`.
-    None, and nothing has changed, if there is more to it: a key comes twice or expires, or a limit is near."""
+    """Do steps that only store values, as those of `put_many` do, in a third of the time of `_Transaction`.
+
+    Returns the new versions. Returns None, and changes nothing, if there is another kind of step, a key comes twice or
+    expires, or a limit is near.
+    """
     scope = contents.scope
     rows: dict[bytes, tuple[bytes, bytes | None, bytes]] = {}
     work_bytes = 0
@@ -557,15 +558,14 @@ class Due(Exception):
 
 
 def _has_expired(expires_ms: int, time_ms: int, now_ms: int) -> bool:
-    """`time_ms` is the one of the shard's record, and `now_ms` the shard's time when the read came. Raises `Due`."""
+    """Return whether a key has expired by the record's `time_ms`. Raises `Due` if only by the shard's time `now_ms`."""
     if time_ms < expires_ms <= now_ms:
         raise Due
     return 0 < expires_ms <= time_ms
 
 
 def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> StoredRow | None:
-    """The row of a key. None if it is missing, or has expired at `time_ms`, the time of its shard. Raises `Due` if it
-    expires by `now_ms`."""
+    """Return a key's row, or None if it is missing or has expired by `time_ms`. Raises `Due` if it expires by `now_ms`."""
     payload = txn.get(ROWS, scope + key)
     if payload is None:
         return None
@@ -574,7 +574,7 @@ def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int =
 
 
 def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> list[Any]:
-    """The reply [OK, value, version] or [NO_KEY]. Raises as `live_row`."""
+    """Return the reply [OK, value, version] or [NO_KEY]. Raises as `live_row`."""
     payload = txn.get(ROWS, scope + key)
     if payload is None:
         return [int(Code.NO_KEY)]
@@ -595,9 +595,10 @@ def scan(
     now_ms: int = 0,
     ahead_ms: int | None = None,
 ) -> list[Any]:
-    """The reply [OK, [[key, value, version] ...], more], with the rows of start <= key < stop in order. It has at
-    most `limit` rows and `max_bytes` bytes, but at least one row if there is one. If the page ends at a key that has
-    expired, this key is its last row, with the value None. Raises as `live_row`.
+    """Return the reply [OK, [[key, value, version] ...], more], with the rows of start <= key < stop in order.
+
+    It has at most `limit` rows and `max_bytes` bytes, but at least one row if there is one. If the page ends at a key that
+    has expired, this key is its last row, with the value None. Raises as `live_row`.
 
     With the shard's `ahead_ms`, a row that expires has two more items: the ms that are left, and the group's time then."""
     rows: list[list[Any]] = []
@@ -632,17 +633,17 @@ def scan(
 
 
 def rows_from(txn: ReadTxn, scope: bytes, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-    """(key, payload) of the scope's rows with start <= scope + key < end."""
+    """Yield (key, payload) for the scope's rows with start <= scope + key < end."""
     for key, payload in txn.scan(ROWS, start, end):
         yield key[SCOPE_BYTES:], payload
 
 
 def has_expired_rows(txn: ReadTxn, scope: bytes, time_ms: int) -> bool:
-    """Whether a row has expired at `time_ms`, and is not removed yet."""
+    """Return whether a row has expired at `time_ms`, and is not removed yet."""
     return txn.last(EXPIRY, scope, scope + u64(time_ms + 1)) is not None
 
 
 def last_key(txn: ReadTxn, scope: bytes) -> bytes | None:
-    """The last key of the scope, None if it has no rows."""
+    """Return the last key of the scope, or None if it has no rows."""
     found = txn.last(ROWS, scope, prefix_stop(scope))
     return None if found is None else found[0][SCOPE_BYTES:]

@@ -34,7 +34,7 @@ class RecentKeys:
     __slots__ = ("_begin", "_changes", "add", "add_all", "scope")
 
     def __init__(self, scope: bytes, begin: int) -> None:
-        """`begin` is the number of the last change before."""
+        """Begin to collect after the change with the number `begin`."""
         self.scope = scope
         self._begin = begin
         self._changes: deque[tuple[int, bytes]] = deque(maxlen=RECENT_KEYS)
@@ -47,17 +47,17 @@ class RecentKeys:
         return self._changes[-1][0] if self._changes else self._begin
 
     def forget_after(self, position: int) -> None:
-        """The later changes were not committed."""
+        """Forget the changes after `position`, because they were not committed."""
         self._begin = position  # it counts only while there is no change
         while self._changes and self._changes[-1][0] > position:
             self._changes.pop()
 
     def newest(self, count: int) -> list[bytes]:
-        """The keys of the last `count` changes, as far as they are known, in order."""
+        """Return the keys of the last `count` changes, as far as they are known, in order."""
         return [key for _, key in islice(reversed(self._changes), count)][::-1]
 
     def between(self, position: int, upto: int) -> list[tuple[int, bytes]] | None:
-        """The changes after `position`, up to number `upto`, in order. None if some of them are not known."""
+        """Return the changes after `position` up to number `upto`, in order, or None if some are not known."""
         if position == upto:
             return []
         changes = tuple(self._changes)  # at once, because another thread may add
@@ -75,7 +75,7 @@ class Watch(NamedTuple):
     exact: bool
 
     def covers(self, key: bytes) -> bool:
-        """Whether the client wants to know about this key."""
+        """Return whether the client wants to know about this key."""
         return key == self.prefix if self.exact else key.startswith(self.prefix)
 
 
@@ -158,7 +158,7 @@ class Watchers:
         return waiting
 
     def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
-        """Keys have changed, in this order: wake the requests that watch them. `last` is the number of the last change."""
+        """Wake the requests that watch these keys, which changed in this order. `last` is the number of the last change."""
         told = self._told
         if shard in told and told[shard] < last - len(keys):  # a snapshot has brought the changes in between
             self.look_again(shard)
@@ -173,7 +173,7 @@ class Watchers:
                 told[shard] = number
 
     def look_again(self, shard: int) -> None:
-        """The shard was frozen, installed or removed: wake all its requests."""
+        """Wake all requests of a shard, for example because it was frozen, installed or removed."""
         for watch in [watch for watch in self.waiting if watch.shard == shard]:
             self._wake(watch)
 
@@ -230,7 +230,7 @@ class Watchers:
 
 
 class ChangesElsewhere:
-    """Stands for the `Watchers` while another thread applies commands. It collects what they must be told."""
+    """A stand-in for the `Watchers` while another thread applies commands. It collects what they must be told."""
 
     waiting = True
 
@@ -242,9 +242,9 @@ class ChangesElsewhere:
         self._told.append((shard, keys, last))
 
     def look_again(self, shard: int) -> None:
-        """Nothing to tell: a kvsrv has no shards that move."""
+        """Do nothing: a kvsrv has no shards that move."""
 
     def tell(self, watchers: Watchers) -> None:
-        """Tell them now."""
+        """Pass the collected changes to `watchers`."""
         for shard, keys, last in self._told:
             watchers.changed(shard, keys, last)
