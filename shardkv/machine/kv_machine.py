@@ -530,11 +530,8 @@ class VersionedMachine:
             rows.append([key, None, 0] if row is None else [key, row.value, row.version])
             size += len(key) + (0 if row is None else len(row.value))
             if size > MAX_PAGE_BYTES or len(rows) == MAX_PAGE_ROWS:
-                return [
-                    int(Code.OK),
-                    number,
-                    rows,
-                ]  # by that order, all keys that did not fit have changed after `number`
+                # By that order, all keys that did not fit have changed after `number`, so the client misses none.
+                return [int(Code.OK), number, rows]
         return [int(Code.OK), record.changes, rows]
 
     def changes(
