@@ -24,7 +24,9 @@ def parse_address(text: str) -> Address:
         raise ValueError(f"{text!r:.80} is ambiguous: write an IPv6 address as [address]:port")
     if not colon or not host or not host.isprintable() or " " in host:
         raise ValueError(f"{text!r:.80} is not host:port")
-    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 1 <= int(port) <= 65535):
+    # `int` alone would accept signs, spaces and other scripts' digits, and has an error of its own for very long numbers.
+    is_short_number = port.isascii() and port.isdecimal() and len(port) <= 5
+    if not (is_short_number and 1 <= int(port) <= 65535):
         raise ValueError(f"{text!r:.80}: the port must be a number in 1..65535")
     return host, int(port)
 

@@ -52,17 +52,23 @@ class Admission:
 
     def _limit_reached(self, hello: Hello, role: Role) -> tuple[str, list[ClientConnection]]:
         """The limit that leaves no place for this caller, or "", and the connections that count for it."""
-        limits, places = self._limits, self._limits.clients_max
-        clients = [one for one in self._counts.open if not one.closed]
-        if hello.gid is None and role >= Role.ADMIN:  # the operator gets in, also if programs use the same token
+        limits = self._limits
+        places = limits.clients_max
+        clients = [client for client in self._counts.open if not client.closed]
+        is_operator = hello.gid is None and role >= Role.ADMIN  # calls about the peer itself name no group
+        if is_operator:
+            # The operator gets in even if programs use the same token, by a share of the room that is kept for peers.
             places += (limits.connections_max - places) // 4
         elif hello.token:
-            same, most = [one for one in clients if one.token == hello.token], limits.clients_of_token_max
-            if len(same) >= most:
-                return f"there are {len(same)} clients with this token, at most {most}", same
+            same_token = [client for client in clients if client.token == hello.token]
+            most = limits.clients_of_token_max
+            if len(same_token) >= most:
+                return f"there are {len(same_token)} clients with this token, at most {most}", same_token
         if role < Role.ADMIN:
-            places -= places // 16
-        return f"there are {len(clients)} clients, at most {places}" if len(clients) >= places else "", clients
+            places -= places // 16  # kept for admins and peers, so that a token can always be removed
+        if len(clients) >= places:
+            return f"there are {len(clients)} clients, at most {places}", clients
+        return "", clients
 
 
 def _spare(connections: list[ClientConnection]) -> ClientConnection | None:

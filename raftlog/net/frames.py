@@ -139,9 +139,14 @@ class Hello:
         who = [self.cluster, self.gid, self.sender, self.incarnation, self.to]
         row = [MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]
         address = self.address if len(self.address.encode()) <= MAX_ADDRESS_BYTES else ""
+        # The optional fields have fixed places, so the row ends with the last one that is set.
         if self.client:
             return frame(dumps([*row, address, self.signs, self.client]))
-        return frame(dumps([*row, address, True] if self.signs else [*row, address] if address else row))
+        if self.signs:
+            return frame(dumps([*row, address, True]))
+        if address:
+            return frame(dumps([*row, address]))
+        return frame(dumps(row))
 
 
 def decode_hello(body: bytes) -> Hello:
@@ -149,17 +154,20 @@ def decode_hello(body: bytes) -> Hello:
     row = _handshake(body)
     protocol = common_version(row[1] if row[1:] else None)
     kind, cluster, gid, sender, incarnation, to, token, nonce = _fields(row, 10)
-    level = row[10] if row[10:] else FIRST_LEVEL
-    numbers = (kind, 0 if gid is None else gid, sender, incarnation, to, level)
-    texts = (cluster, token, nonce)
-    if any(type(t) is not bytes for t in texts) or any(type(n) is not int or not 0 <= n < MAX_INT for n in numbers):
+    level = row[10] if row[10:] else FIRST_LEVEL  # a program from before feature levels sends none
+    numbers = (kind, 0 if gid is None else gid, sender, incarnation, to, level)  # a client need not name a group
+    are_numbers_valid = all(type(number) is int and 0 <= number < MAX_INT for number in numbers)
+    are_bytes_valid = all(type(value) is bytes for value in (cluster, token, nonce))
+    if not (are_numbers_valid and are_bytes_valid):
         raise FrameError("no handshake: a field has the wrong type or range")
     if kind not in (1, 2):
         raise FrameError(f"no handshake: unknown kind of connection {kind}")
     if gid is None and kind == Kind.PEER:
         raise FrameError("no handshake: a peer names its group")
+    # These fields were added later. One that is missing, or has another type, is ignored like an unknown field.
     address = row[11] if row[11:] and type(row[11]) is str else ""
-    signs, client = _is_true(row, 12), row[13] if row[13:] and type(row[13]) is bytes else b""
+    signs = _is_true(row, 12)
+    client = row[13] if row[13:] and type(row[13]) is bytes else b""
     return Hello(
         Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address, signs, client
     )

@@ -410,19 +410,20 @@ class _Connection:
 
     def take(self, now: float) -> list[bytes]:
         """The requests that may be sent now. Their time-outs start."""
-        if self.limits is not PROTOCOL_LIMITS:
+        if self.limits is not PROTOCOL_LIMITS:  # `encode_request` has checked only the protocol's limit
             self._fail_too_long()
         taken: dict[int, bytes] = {}
-        full = False
+        is_window_full = False
         for number, data in self.unsent.items():
             size = len(data)
-            full = full or (self._out_bytes > 0 and self._out_bytes + size > WINDOW_BYTES)
-            if size <= SMALL_BYTES or not full:
+            # Once a request does not fit, no later large one overtakes it. An empty window takes a request of any size.
+            is_window_full = is_window_full or (self._out_bytes > 0 and self._out_bytes + size > WINDOW_BYTES)
+            if size <= SMALL_BYTES or not is_window_full:
                 taken[number] = data
                 self._out_bytes += size
                 call = self.calls[number]
                 call.out_bytes = size
-                if not call.firm:
+                if not call.firm:  # the time in the queue does not count against the server
                     call.deadline = max(call.deadline, now + call.timeout_s + self.unseen_s())
         if taken:
             self.silence.asked.set()
@@ -475,11 +476,15 @@ class _Connection:
     def end_late(self, now: float) -> float:
         """Fail the calls whose time is over. Returns the next deadline. Unsent requests have more time as long as the
         server answers anything, and sent ones as long as it is working on them or on earlier ones."""
-        for number, call in [(number, call) for number, call in self.calls.items() if call.deadline <= now]:
+        overdue = [(number, call) for number, call in self.calls.items() if call.deadline <= now]
+        for number, call in overdue:
             unsent = number in self.unsent
-            until = self._heard + call.timeout_s if unsent else self._busy + max(call.timeout_s, MOVING_S)
-            if self.is_resolving and self.waits_for_dns:
+            if self.is_resolving and self.waits_for_dns:  # its timeout has not begun
                 until = now + call.timeout_s
+            elif unsent:  # it waits for room in the window, which each reply makes
+                until = self._heard + call.timeout_s
+            else:
+                until = self._busy + max(call.timeout_s, MOVING_S)
             if until > now and not call.firm:
                 call.deadline = until
                 continue
@@ -487,6 +492,7 @@ class _Connection:
             if self.is_resolving:
                 text += ": its DNS lookup has not ended"
             if call.keep:
+                # The call stays in `calls`, so that its caller can wait once more, with an ordinary timeout.
                 call.keep = call.firm = False
                 call.end(None, StillOut(text, partial(self._wait, self, number, call)))
                 continue
@@ -705,47 +711,63 @@ class TcpRpcClient:
 
     async def _serve(self, connection: _Connection) -> None:
         """Connect, then send and receive until the connection breaks."""
-        why, note = "the client is closed", ""
+        why = "the client is closed"
+        dns_note = ""
         failure: Callable[[str], CallFailed] | None = None
         try:
             with connection.scope:
                 address = parse_address(self._routes.get(connection.address, connection.address))
-                connection.is_resolving = True
-                connection.waits_for_dns = connection.gid is None and not self._resolver.has_failed(address[0])
-                ips = await self._resolver.resolve(address[0])
-                connection.is_resolving = False
-                if connection.waits_for_dns:
-                    connection.heard(trio.current_time(), busy=False)
-                note = self._resolver.note_on(address[0])
+                ips = await self._resolve_for(connection, address[0])
+                dns_note = self._resolver.note_on(address[0])
                 hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._id_for(connection))
                 async with _dial_slot(address):
                     stream, welcome = await dial(address, hello, self._token, ips)
-                cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
+                connection.limits = welcome.limits
+                connection.has_signs = welcome.signs
+                cluster = welcome.cluster
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"
-                connection.local_address, connection.stream = stream.socket.getsockname(), stream
+                connection.local_address = stream.socket.getsockname()
+                connection.stream = stream
                 if cluster != self._cluster:  # of two servers dialled at once the first has decided
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"
                     raise HandshakeRefused(why, Answer.WRONG_SERVER)
                 await self._talk(connection, stream)
         except HandshakeRefused as refused:
-            why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer, TurnedAway)
+            why = f"refused: {refused}"
+            failure = _REFUSALS.get(refused.answer, TurnedAway)
         except WrongCertificate as error:
-            why, failure = str(error), Untrusted
-        except (OSError, ValueError) as error:
-            why = (str(error) or type(error).__name__) + note
+            why = str(error)
+            failure = Untrusted
+        except (OSError, ValueError) as error:  # ValueError: the address is malformed
+            why = (str(error) or type(error).__name__) + dns_note
             failure = Unresolved if connection.is_resolving else None
         except Exception as error:  # tidy: the calls of this connection are told, and the next one makes a new one
             why = f"the connection has failed: {error!r}"
             raise
         finally:
             connection.close(why, failure)
-            if connection.gid or (connection.gid == 0 and connection.stream is not None):
-                peer = connection.address, connection.gid
-                self.peers_lost += all(
-                    one.closed or not one.stream for one in self._all() if (one.address, one.gid) == peer
-                )
+            self._count_if_lost(connection)
+
+    async def _resolve_for(self, connection: _Connection, host: str) -> Sequence[str]:
+        """Look up the host's IP addresses. If that raises, `connection.is_resolving` stays set."""
+        connection.is_resolving = True
+        connection.waits_for_dns = connection.gid is None and not self._resolver.has_failed(host)
+        ips = await self._resolver.resolve(host)
+        connection.is_resolving = False
+        if connection.waits_for_dns:
+            connection.heard(trio.current_time(), busy=False)  # this starts the timeouts of its calls
+        return ips
+
+    def _count_if_lost(self, ended: _Connection) -> None:
+        """Count the peer in `peers_lost`, unless another connection to it is open."""
+        is_failed_dial_of_controller = ended.gid == 0 and ended.stream is None  # clients repeat these again and again
+        if ended.gid is None or is_failed_dial_of_controller:
+            return
+        to_same_peer = (other for other in self._all() if (other.address, other.gid) == (ended.address, ended.gid))
+        if all(other.closed or not other.stream for other in to_same_peer):
+            self.peers_lost += 1
 
     async def _talk(self, connection: _Connection, stream: Stream) -> None:
         async with stream, trio.open_nursery() as nursery:

@@ -124,7 +124,9 @@ async def dial(
     proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`.
 
     `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_S`, too."""
-    if token is not None and token.second:
+    if (
+        token is not None and token.second
+    ):  # the cluster's secret is changing, and the server may know only one of the two
         try:
             return await dial(address, hello, replace(token, second=b""), ips)
         except HandshakeRefused as refused:
@@ -135,23 +137,24 @@ async def dial(
         await cross_link(address)
         await cross_link(address, inbound=True)
         raw = await connect_to_any(ips or address[:1], address[1])
-        done = False
+        is_welcome = False
         try:
             tune(raw, SILENCE_S)
             stream = await encrypted(raw, token)
             welcome = await _shake_hands(stream, hello, token)
             if welcome.answer is not Answer.WELCOME:
                 raise HandshakeRefused(welcome.reason or "refused", welcome.answer)
-            done = True
+            is_welcome = True
         except (trio.BrokenResourceError, FrameError) as error:
             raise ConnectionError(f"no handshake: {error}") from error
         except ConnectionError as error:
+            # A server without a certificate sends this alert (`NO_TLS`).
             if isinstance(error.__cause__, ssl.SSLError) and "ALERT_HANDSHAKE_FAILURE" in str(error.__cause__):
                 way = "begin the token as `shardkv token add` has printed it, without `tls:`"
                 raise HandshakeRefused(f"this server has no TLS: {way}", Answer.DENIED) from error
             raise
         finally:
-            if not done:
+            if not is_welcome:  # also after a timeout or a cancellation
                 raw.socket.close()
         return stream, welcome
     raise TimeoutError(f"no handshake in {CONNECT_S} s")

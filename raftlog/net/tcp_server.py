@@ -356,19 +356,17 @@ class TcpServer:
         about this server."""
         if role is Role.NOBODY:
             return Answer.DENIED, UNKNOWN_TOKEN if hello.token else NO_TOKEN
-        if hello.kind is Kind.PEER and role is not Role.PEER:
+        is_peer = hello.kind is Kind.PEER
+        if is_peer and role is not Role.PEER:
             return Answer.DENIED, "only a peer of the cluster may send messages of peers"
-        if hello.cluster != self._cluster and (hello.cluster or hello.kind is Kind.PEER):
+        accepts_any_cluster = not is_peer and not hello.cluster  # a client may learn the id from its first server
+        if hello.cluster != self._cluster and not accepts_any_cluster:
             return Answer.WRONG_SERVER, f"this is cluster {self._cluster.hex()}, not {hello.cluster.hex()}"
         if hello.gid is not None and hello.gid != self._gid:
             return Answer.WRONG_SERVER, f"this is a server of group {self._gid}, not of group {hello.gid}"
-        if hello.kind is Kind.PEER and hello.to != self._me:
+        if is_peer and hello.to != self._me:
             return Answer.WRONG_SERVER, f"this is peer {self._me} of group {self._gid}, not peer {hello.to}"
-        reason = (
-            self._reason_against_client(hello, role)
-            if hello.kind is Kind.CLIENT
-            else self._reason_against_member(hello)
-        )
+        reason = self._reason_against_member(hello) if is_peer else self._reason_against_client(hello, role)
         return (Answer.REFUSED, reason) if reason else (Answer.WELCOME, "")
 
     def _reason_against_client(self, hello: Hello, role: Role) -> str:
@@ -390,29 +388,42 @@ class TcpServer:
         return ""
 
     async def _from_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
+        """Pass on a peer's messages, and give it signs of life. Raises `FrameError` to close the connection."""
         assert self._envelopes is not None
-        checked: object = None
+        checked_members: object = None
         takes_replies = False
-        arrivals, alive_at, in_a_frame = Arrivals(), -math.inf, False
+        arrivals = Arrivals()
+        next_sign_at = -math.inf
+        in_a_frame = False
         while data := await receive(stream, deframer.missing if in_a_frame else 0):
             try:
-                batch = [Envelope(hello.sender, self._me, m) for b in deframer.feed(data) for m in decode_messages(b)]
+                batch = [
+                    Envelope(hello.sender, self._me, message)
+                    for body in deframer.feed(data)
+                    for message in decode_messages(body)
+                ]
             except CodecError as error:
                 raise FrameError(f"peer {hello.sender}: {error}") from error
-            if (members := self.members()) != checked:  # the membership may have changed since the handshake
-                checked = members
+
+            if (members := self.members()) != checked_members:  # the membership may have changed since the handshake
+                checked_members = members
                 if reason := self._reason_against_member(hello):
                     raise FrameError(reason)
                 takes_replies = not self._refusal(_sender(hello), False)
             if not takes_replies:
+                # An uncommitted entry replaces the sender's disk. Its votes and acknowledgements no longer count, but that
+                # entry may still be overwritten, so its requests pass (`shardkv.raftlog.incarnations`).
                 batch = [envelope for envelope in batch if isinstance(envelope.message, PeerRequest)]
             if batch:
                 self._give(self._envelopes, batch)
-            now, in_a_frame = trio.current_time(), deframer.in_a_frame
-            if in_a_frame:
+
+            now = trio.current_time()
+            in_a_frame = deframer.in_a_frame
+            if in_a_frame:  # heartbeats wait behind a long message, so its bytes must show that the sender lives
                 self.on_moving(hello.sender)
-            if ((is_slow := arrivals.are_slow(now, in_a_frame)) or now >= alive_at) and hello.signs:
-                alive_at = now + SIGN_S
+            is_slow = arrivals.are_slow(now, in_a_frame)
+            if hello.signs and (is_slow or now >= next_sign_at):
+                next_sign_at = now + SIGN_S
                 await stream.send_all(encode_batch([MOVING if is_slow else ALIVE])[0])
 
     async def _from_client(
@@ -480,16 +491,17 @@ class TcpServer:
         self, data: bytes, deframer: Deframer, client: ClientConnection, sink: RequestSink
     ) -> None:
         """Pass on the requests that `data` completes, a batch in each of the client's turns."""
-        others = self._serves_others(client)
-        batches = self._decoded(client, deframer, data, others)
+        serves_others = self._serves_others(client)  # a token that has the server to itself needs no quota
+        batches = self._decoded(client, deframer, data, serves_others)
         while True:
-            if others:
+            if serves_others:
                 client.queued = True
                 await client.share.wait(lambda: trio.current_time() < self._others_until)
                 client.queued = False
-            while self._pass.spent_s > PASS_S:
+            while self._pass.spent_s > PASS_S:  # clients must not starve Raft's messages and timers
                 await self._pass.wait()
-            began, worked_s = trio.current_time(), thread_time() if others else 0.0
+            began = trio.current_time()
+            cpu_began = thread_time() if serves_others else 0.0
             try:
                 batch, more = next(batches)
             except Exception as error:  # tidy: it is not known which requests are lost, so the connection ends
@@ -505,8 +517,8 @@ class TcpServer:
                 self._give(sink, batch.copy())
                 batch.clear()  # or answered requests would take memory while the client waits
             self._pass.spent_s += trio.current_time() - began
-            if others:
-                client.share.spend(thread_time() - worked_s)
+            if serves_others:
+                client.share.spend(thread_time() - cpu_began)
             if not more:
                 return
             await client.wait_room()

@@ -321,14 +321,23 @@ class SharedRpcClient(TcpRpcClient):
     def _connection_to(self, address: str, gid: int | None) -> _Connection:
         """The one that is never lent, or one that the loop holds already, or a free one, or a new one."""
         peer = address, gid
-        wires, newest = self.wires.get(peer, ()), self._connections.get(peer)
-        choice = (*wires[LENT_MAX:], *(wire for wire in wires if wire.is_held_by(self)), *reversed(wires))
-        mine = next((wire for wire in choice if not (wire.why or wire.connection.closed) and wire.take(self)), None)
-        is_wanted = mine is None or (peer in self._missed and len(wires) <= LENT_MAX)
+        wires = self.wires.get(peer, ())
+        newest = self._connections.get(peer)
+        # Callers take the oldest free connection, so the loop begins at the other end.
+        by_preference = (*wires[LENT_MAX:], *(wire for wire in wires if wire.is_held_by(self)), *reversed(wires))
+        taken = None
+        for wire in by_preference:
+            has_ended = wire.why or wire.connection.closed
+            if not has_ended and wire.take(self):
+                taken = wire
+                break
+        # If a caller has found no free connection, dial one for its next call.
+        needs_another = taken is None or (peer in self._missed and len(wires) <= LENT_MAX)
         self._missed.discard(peer)
-        if newest is None or (is_wanted and (newest.closed or newest.stream is not None)):
+        is_dialling = newest is not None and not newest.closed and newest.stream is None
+        if newest is None or (needs_another and not is_dialling):
             newest = self._dial(address, gid)
-        return newest if mine is None else mine.connection
+        return newest if taken is None else taken.connection
 
     def _id_for(self, connection: _Connection) -> bytes:
         """A first connection gets a new id. The peer may still count one that was given up, and take this for a spare."""

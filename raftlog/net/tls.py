@@ -78,10 +78,11 @@ class TlsStream(trio.abc.AsyncResource):
         ready = False
         while not ready:
             try:
+                # A step without new bytes has nothing to compute, so it needs no turn.
                 async with queue if queue is not None and self._incoming.pending else nullcontext():
                     self._tls.do_handshake()
                 ready = True
-            except ssl.SSLWantReadError:
+            except ssl.SSLWantReadError:  # it needs the other side's next message
                 pass
             except ssl.SSLCertVerificationError as error:
                 raise WrongCertificate(f"its certificate is not accepted: {_reason(error)}") from error
@@ -91,7 +92,7 @@ class TlsStream(trio.abc.AsyncResource):
                 await self.raw.send_all(reply)
             if not ready and not await self._take_in():
                 raise ConnectionError("closed during the handshake of TLS")
-        if not self.certificate:
+        if not self.certificate:  # a server was given the hash of its own, and a caller learns it only now
             self.certificate = sha256(self._tls.getpeercert(binary_form=True) or b"").digest()
 
     async def _take_in(self) -> bool:
@@ -309,8 +310,9 @@ def _expires_s(certificate: bytes) -> int:
         fields = _parts(_parts(_parts(certificate)[0])[0])
         validity = fields[4 if len(fields[0]) == 3 and fields[0][:2] == b"\2\1" else 3]  # version 1 is left out
         text = _parts(validity)[1].decode("ascii")
-        century = "" if len(text) == 15 else "20" if text < "50" else "19"
-        return int(datetime.strptime(century + text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
+        if len(text) != len("YYYYMMDDHHMMSSZ"):  # a UTCTime, whose two digits mean a year from 1950 to 2049
+            text = ("20" if text < "50" else "19") + text
+        return int(datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
     except (IndexError, ValueError) as error:
         raise ValueError("a certificate does not say when it expires") from error
 

@@ -148,22 +148,36 @@ class MemberWatch:
                 self._transport.forget(peer)
 
     async def _look(self) -> bool:
-        """Look for the members that this peer misses. Returns whether it was removed."""
-        state, book = self._state, self._book
-        agreed = state.committed_membership
-        others = sorted(peer for peer in {*book.peers, *state.peers()} - {state.me} if not agreed.has_removed(peer))
-        missed = [peer for peer in others if not self._transport.reaches(peer)]
+        """Look for the members that this peer cannot reach. Return whether this peer was removed."""
+        state = self._state
+        known = {*self._book.peers, *state.peers()} - {state.me}
+        others = sorted(peer for peer in known if not state.committed_membership.has_removed(peer))
+        missing = {peer for peer in others if not self._transport.reaches(peer)}
+
         answers: list[GroupMembers] = []
+        # A peer without a log knows no voters, and so not its group's level either.
         may_have_changed = state.membership.level >= features.MEMBER_CHANGES or not state.membership.voters
-        if may_have_changed and (missed or not all(map(self._hears, others))):
-            known = [book.peers[peer] for peer in others if peer in book.peers]
-            answers = list((await members_at(self._rpc, self._settings.gid, known)).values())
+        # Nobody dials a removed peer, so a missing inbound connection is a reason to ask, too.
+        if may_have_changed and (missing or not all(map(self._hears, others))):
+            answers = await self._ask_for_members(others)
         if any(map(self._says_removed, answers)):
             return True
-        for peer in sorted({*missed, *(peer for one in answers for peer in one.reached - book.peers.keys())}):
-            told = [one.addresses[peer] for one in answers if peer in one.reached]
-            await self._try(peer, [*([self._named[peer]] if peer in self._named else []), *told])
+
+        for answer in answers:
+            missing |= answer.reached - self._book.peers.keys()  # members that are new to this peer
+        for peer in sorted(missing):
+            await self._try(peer, self._candidate_addresses(peer, answers))
         return False
+
+    async def _ask_for_members(self, peers: Sequence[int]) -> list[GroupMembers]:
+        addresses = [self._book.peers[peer] for peer in peers if peer in self._book.peers]
+        answers = await members_at(self._rpc, self._settings.gid, addresses)
+        return list(answers.values())
+
+    def _candidate_addresses(self, peer: int, answers: Sequence[GroupMembers]) -> list[str]:
+        """List the address that the peer has named itself, and then those at which other members reach it."""
+        named = [self._named[peer]] if peer in self._named else []
+        return named + [answer.addresses[peer] for answer in answers if peer in answer.reached]
 
     def _says_removed(self, answer: GroupMembers) -> bool:
         """A peer of another group of this name may listen where a member was. Its word does not count."""

@@ -20,7 +20,14 @@ from shardkv.raftlog.node import Node
 
 
 def _groups(gids: list[int]) -> str:
-    return f"group{'s' * (len(gids) > 1)} {', '.join(map(str, gids)):.200}"
+    noun = "groups" if len(gids) > 1 else "group"
+    return f"{noun} {', '.join(map(str, gids)):.200}"
+
+
+def _cancellation(args: list[Any]) -> str:
+    change = f"change {args[0]}" if type(args[0]) is int else "a change"
+    loss = " and accept a loss" if args[1] is True else ""
+    return f"cancel {change}{loss}"
 
 
 CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
@@ -33,10 +40,7 @@ CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
     34: lambda args: f"let {_groups([gid for gid, _ in args[1]])} join",
     35: lambda args: f"let {_groups(args[1])} leave",
     36: lambda args: f"move shard {args[1]} to group {args[2]}",
-    40: lambda args: (
-        f"cancel {f'change {args[0]}' if type(args[0]) is int else 'a change'}"
-        + " and accept a loss" * (args[1] is True)
-    ),
+    40: _cancellation,
     46: lambda args: f"raise the feature level to {args[1]}",
     55: lambda args: "rebuild the configuration",
     58: lambda args: f"recover the shards of {_groups(args[1])}",
@@ -78,22 +82,35 @@ class Askers:
         is in `CHANGES`). The note is a line in the peer's journal, its history of events on disk. Any other request, and a
         repeat of a recent one, is ignored. So are the requests of a token that has used up its allowance (`LINES_MAX`)."""
         request = call.request
-        if call.method not in CHANGES or not self._node.is_leader() or call.args == [None]:  # a hand-over to nobody
+        if call.method not in CHANGES or not self._node.is_leader():
+            return
+        if call.args == [None]:  # a hand-over to nobody changes nothing
             return
         client = request._client if isinstance(request, TcpRequest) else None
         place = f" at {client.who.rpartition(':')[0]}" if client else ""
         line = f"{ASKED}{self._name_of(request.token)}{place} to {CHANGES[call.method](request.args)}"
-        # The first two arguments have the id of a request to the controllers, or the incarnation of a peer's new disk.
-        key, now = (self._node.core.state.term, line, hash(repr(request.args[:2]))), self._node.clock()
-        if key in self._seen_at and now - self._seen_at[key] < REPEAT_S:
+
+        # The first two arguments tell a new request from a repeat with the same words. They have the id of a request to the
+        # controllers, or the incarnation of a peer's new disk.
+        key = (self._node.core.state.term, line, hash(repr(request.args[:2])))
+        now = self._node.clock()
+        is_repeat = key in self._seen_at and now - self._seen_at[key] < REPEAT_S
+        if is_repeat:
             self._seen_at[key] = now
             return
-        left, since = self._allowances.get(request.token, (LINES_MAX, now))
-        left = min(left + (now - since) / REFILL_S, LINES_MAX) - 1
-        if left >= 0:
-            self._allowances[request.token] = left, now
-            self._seen_at = {old: at for old, at in self._seen_at.items() if now - at < REPEAT_S} | {key: now}
-            self._node.note(line + "; this caller asks so often that its next requests may not be listed" * (left < 1))
+
+        lines_left = self._allowance(request.token, now) - 1
+        if lines_left < 0:
+            return
+        self._allowances[request.token] = lines_left, now
+        self._seen_at = {old: at for old, at in self._seen_at.items() if now - at < REPEAT_S} | {key: now}
+        if lines_left < 1:
+            line += "; this caller asks so often that its next requests may not be listed"
+        self._node.note(line)
+
+    def _allowance(self, token: bytes, now: float) -> float:
+        lines_left, since = self._allowances.get(token, (LINES_MAX, now))
+        return min(lines_left + (now - since) / REFILL_S, LINES_MAX)
 
     def _name_of(self, token: bytes) -> str:
         if self._authors is None:

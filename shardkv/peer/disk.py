@@ -295,16 +295,16 @@ async def watch_disk(
     * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
-    patience = [(writer, StallDetector(limit_s, LOOK_S)) for writer, limit_s in writers]
-    short = ""
-    looked = trio.current_time()
+    stall_detectors = [(writer, StallDetector(limit_s, LOOK_S)) for writer, limit_s in writers]
+    last_shortage = ""
+    readers_checked_at = trio.current_time()
     while True:
         before_look()
         try:
             spaces = [monitor.look() for monitor in monitors]
-            before, short = short, shortage(spaces, missing_bytes()) if spaces else ""
-            for writer, one in patience:
-                one.look(None if writer.busy_since is None else writer.finished)
+            new_shortage = shortage(spaces, missing_bytes()) if spaces else ""  # a simulated peer has no files
+            for writer, detector in stall_detectors:
+                detector.look(None if writer.busy_since is None else writer.finished)
         except CommitStalled as error:
             fatal(error)
             return
@@ -313,15 +313,26 @@ async def watch_disk(
             return
         if spaces:
             on_free(min(min(space.map_free_bytes, space.disk_free_bytes) for space in spaces))
-        if short != before:
-            on_shortage(short)
-        if short.partition(":")[0] != before.partition(":")[0]:  # the figures follow the colon
-            trouble(short or "there is space again: puts pass")
-        its_turn = bool(short) and SystemRandom().random() < LOOK_S / SHRINK_WITHIN_S
-        if its_turn and any(_should_shrink(engine, disk_free(directory)) for engine in engines):
+        if new_shortage != last_shortage:
+            on_shortage(new_shortage)
+        if _without_figures(new_shortage) != _without_figures(last_shortage):  # or each look could log a line
+            trouble(new_shortage or "there is space again: puts pass")
+        last_shortage = new_shortage
+        if new_shortage and _is_time_to_shrink(directory, engines):
             shrink()
-        if trio.current_time() - looked >= READER_CHECK_S:
-            looked = trio.current_time()
+
+        if trio.current_time() - readers_checked_at >= READER_CHECK_S:
+            readers_checked_at = trio.current_time()
             for engine in engines:
-                engine.check_readers()
+                engine.check_readers()  # a killed reader keeps LMDB from reusing pages
         await trio.sleep(LOOK_S)
+
+
+def _without_figures(shortage_text: str) -> str:
+    return shortage_text.partition(":")[0]
+
+
+def _is_time_to_shrink(directory: Path, engines: Sequence[LmdbEngine]) -> bool:
+    """Decide at random whether to shrink now, if that helps, so that the peers of a group do not restart together."""
+    is_its_turn = SystemRandom().random() < LOOK_S / SHRINK_WITHIN_S
+    return is_its_turn and any(_should_shrink(engine, disk_free(directory)) for engine in engines)

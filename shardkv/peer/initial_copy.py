@@ -33,22 +33,32 @@ class InitialCopy:
     def continues_after(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> bool:
         """Call this for each flush, with the state before it. False for the flush that installs the last shard, so all
         writes after the copy are recorded. Raises `StoreError`."""
-        if self._has_history and not self._running:
+        if self._has_history and not self._running:  # a group that rejoins owns no shard either, but must keep its past
             return False
-        after = {key: _record(key, payload) for key, payload in changes[SHARDS].writes.items()}
-        staged = sum(record.size for record in after.values() if record.state is State.STAGING)
+        changed = {key: _record(key, payload) for key, payload in changes[SHARDS].writes.items()}
+        staged_bytes = sum(record.size for record in changed.values() if record.state is State.STAGING)
         if not self._running:
-            self._running = staged > self._large_bytes and not _owns_a_shard(txn)
-        elif max((entry.time_ms for entry in entries), default=0) > read_time(txn) + PAUSE_MS:
+            self._running = staged_bytes > self._large_bytes and not _owns_a_shard(txn)
+        elif _follows_a_pause(txn, entries):
             self._running = False
-        elif not staged:
-            self._running = any(
-                record.state in _OWNED and _record(key, txn.get(SHARDS, key)).state not in _OWNED
-                for key, record in after.items()
-            )
-        if changes[ROWS].writes and any(record.state is not State.STAGING for record in after.values()):
+        elif not staged_bytes:
+            # A flush may fall between two shards of the copy: one is installed, and the next has not begun.
+            self._running = _installs_a_shard(txn, changed)
+        # Staged rows are not the group's keys yet.
+        if changes[ROWS].writes and any(record.state is not State.STAGING for record in changed.values()):
             self._has_history = True
-        return self._running and staged > 0
+        return self._running and staged_bytes > 0
+
+
+def _follows_a_pause(txn: ReadTxn, entries: Sequence[Entry]) -> bool:
+    return max((entry.time_ms for entry in entries), default=0) > read_time(txn) + PAUSE_MS
+
+
+def _installs_a_shard(txn: ReadTxn, changed: dict[bytes, ShardRecord]) -> bool:
+    return any(
+        record.state in _OWNED and _record(key, txn.get(SHARDS, key)).state not in _OWNED
+        for key, record in changed.items()
+    )
 
 
 def _owns_a_shard(txn: ReadTxn) -> bool:

@@ -96,23 +96,45 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
     """The present members of a group and their addresses, from the peers at `seeds` and all that these name. It needs no
     leader. None if no peer tells them. The result has `reached` those that have answered, with the addresses at which
     they did. A learner that has never run may have no address."""
+    answers = await _ask_all_named(rpc, gid, seeds)
+    with_log = [answer for answer in answers.values() if answer.membership.voters]
+    if not with_log:
+        return None
+    with_log.sort(key=lambda answer: answer.commit)
+    newest = with_log[-1]
+
+    # A newer answer overrides an older one, and an address at which a peer has just answered overrides both.
+    addresses: dict[int, str] = {}
+    for answer in with_log:
+        addresses.update(answer.addresses)
+    answered = _where_each_answered(answers)
+    addresses.update(answered)
+
+    members = newest.membership.peers
+    addresses = {peer: address for peer, address in sorted(addresses.items()) if peer in members}
+    return GroupMembers(newest.peer, newest.commit, newest.membership, addresses, frozenset(answered.keys() & members))
+
+
+async def _ask_all_named(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict[str, GroupMembers]:
+    """Ask the peers at `seeds`, then those that they name, and so on. Return the answers by address."""
     answers: dict[str, GroupMembers] = {}
     asked: set[str] = set()
-    new = list(seeds)
-    while new:
-        asked.update(new)
-        answers |= await members_at(rpc, gid, new, FIND_S)
-        new = sorted({address for one in answers.values() for address in one.addresses.values()} - asked)
-    told = sorted((one for one in answers.values() if one.membership.voters), key=lambda one: one.commit)
-    if not told:
-        return None
-    addresses = {peer: address for one in told for peer, address in one.addresses.items()}
-    answered = {one.peer: address for address, one in answers.items()}
-    answered |= {one.peer: address for address, one in answers.items() if one.addresses.get(one.peer) == address}
-    newest = told[-1]
-    members = newest.membership.peers
-    addresses = {peer: address for peer, address in sorted((addresses | answered).items()) if peer in members}
-    return GroupMembers(newest.peer, newest.commit, newest.membership, addresses, frozenset(answered.keys() & members))
+    to_ask = list(seeds)
+    while to_ask:
+        asked.update(to_ask)
+        answers |= await members_at(rpc, gid, to_ask, FIND_S)
+        named = {address for answer in answers.values() for address in answer.addresses.values()}
+        to_ask = sorted(named - asked)
+    return answers
+
+
+def _where_each_answered(answers: Mapping[str, GroupMembers]) -> dict[int, str]:
+    """Map each peer to an address at which it has answered. Of several, prefer the one that it calls its own."""
+    addresses = {answer.peer: address for address, answer in answers.items()}
+    for address, answer in answers.items():
+        if answer.addresses.get(answer.peer) == address:
+            addresses[answer.peer] = address
+    return addresses
 
 
 async def change_members(

@@ -86,25 +86,39 @@ def _families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iter
 
 
 def _of_the_group(status: BriefStatus) -> Iterator[Family]:
-    """Only a leader knows how the other members are."""
-    me = status["peer"]
-    members = [Member(*row) for row in status.get("members", [[me, True, None]])]
+    """Yield the figures about the peer's group."""
+    alone = [[status["peer"], True, None]]  # a kvsrv lists no members
+    members = [Member(*row) for row in status.get("members", alone)]
     voters = {member.peer for member in members if member.votes}
     yield "shardkv_has_leader", "gauge", "1 if it leads, or hears a leader.", _one(status["leader"] is not None)
     yield "shardkv_voters", "gauge", "Voters of its group.", _one(len(voters))
-    if status["role"] != "leader":
-        return
-    own = Problem.DIVERGED if str(me) in status.get("diverged", ()) else None
-    own = Problem.RECOVERING if status.get("needs_snapshot") else own
-    seen = sorted([Follower(me, own, 0), *(Follower(*row) for row in status.get("followers", ()))])
-    spare = failures_survived(len(voters), sum(it.peer in voters and it.problem is None for it in seen))
+    if status["role"] == "leader":  # only a leader knows how the other members are
+        yield from _of_the_members(status, voters)
+
+
+def _of_the_members(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
+    """Yield a leader's figures about each member, itself included."""
+    leader = Follower(status["peer"], _own_problem(status), lag=0)
+    followers = [Follower(*row) for row in status.get("followers", ())]
+    members = sorted([leader, *followers])
+    working_voters = sum(member.peer in voters and member.problem is None for member in members)
+    spare = failures_survived(len(voters), working_voters)
     yield "shardkv_survives_failures", "gauge", "How many more voters of its group may fail.", _one(max(0, spare))
-    lags: list[Sample] = [({"member": it.peer}, it.lag) for it in seen]
+    lags: list[Sample] = [({"member": member.peer}, member.lag) for member in members]
     yield "shardkv_member_lag_entries", "gauge", "Committed entries that a member lacks.", lags
-    problems: list[Sample] = [
-        ({"member": it.peer, "problem": problem}, it.problem == problem) for it in seen for problem in SEEN_BY_A_LEADER
-    ]
+    problems: list[Sample] = []
+    for member in members:
+        for problem in SEEN_BY_A_LEADER:
+            problems.append(({"member": member.peer, "problem": problem}, member.problem == problem))
     yield "shardkv_member_problem", "gauge", "1 if a member has this problem.", problems
+
+
+def _own_problem(status: BriefStatus) -> Problem | None:
+    if status.get("needs_snapshot"):
+        return Problem.RECOVERING
+    if str(status["peer"]) in status.get("diverged", ()):
+        return Problem.DIVERGED
+    return None
 
 
 def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int, kind: str = OPEN_METRICS) -> str:

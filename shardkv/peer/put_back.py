@@ -91,6 +91,7 @@ def find_disk(directory: Path) -> FoundDisk:
 
 def _objection(directory: Path, marked: Mapping[str, Path]) -> str:
     """Say why the marked databases may not replace those in the directory; "" if they may."""
+    # A rival lies in the place of a marked database. One that an interrupted start has moved there already is no rival.
     rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
     if "log" not in marked and (rivals or _has_file(directory / "log")):
         return "a server without a log cannot tell whether the copy is newer than the files in its place"
@@ -98,12 +99,15 @@ def _objection(directory: Path, marked: Mapping[str, Path]) -> str:
     with suppress(StoreError, OSError):
         if "state" in rivals and _owner(directory / "state") != _owner(marked["state"]):
             return "the state/ in its directory is of another disk than the copy"
-    if "log" not in rivals:
-        return ""
+    return _objection_of_log(directory / "log", marked["log"]) if "log" in rivals else ""
+
+
+def _objection_of_log(present: Path, rescued: Path) -> str:
+    """Say why replacing the `present` log/ could make the peer forget a promise; "" if it cannot."""
     try:
-        if _owner(directory / "log") != _owner(marked["log"]):
+        if _owner(present) != _owner(rescued):
             return "the log/ in its directory is of another disk than the copy"
-        if not _promises(marked["log"]).include(_promises(directory / "log")):
+        if not _promises(rescued).include(_promises(present)):
             return "the log/ in its directory has a start, a vote or an entry that the copy lacks"
     except (StoreError, OSError) as error:
         return f"the log/ in its directory cannot be compared with the copy ({error})"
@@ -148,9 +152,10 @@ def put_back(directory: Path) -> str:
         raise CannotOpen(disk.refusal)
     if disk.copy is None:
         return ""
+    # An interrupted start may have moved some of them already.
     kinds = [kind for kind in KINDS if disk.databases[kind].parent == disk.copy]
     in_the_way = [directory / kind for kind in kinds if os.path.lexists(directory / kind)]
-    for path in in_the_way:
+    for path in in_the_way:  # check all first, so that a refusal moves nothing
         _require_movable(path, disk.copy)
 
     # log/ leaves first and arrives last. No peer starts without one, so none ever starts from a mix of old and new.

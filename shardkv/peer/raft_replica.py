@@ -105,7 +105,8 @@ def raft_config(settings: PeerSettings) -> RaftConfig:
 
 def health(node: Node, shortage: str = "") -> str:
     """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
-    state, comparison = node.core.state, node.comparison
+    state = node.core.state
+    comparison = node.comparison
     if state.forked:
         return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy? {ACCEPT_LOSS}"
     if node.is_blocked():
@@ -125,13 +126,17 @@ def health(node: Node, shortage: str = "") -> str:
         return f"its state differs from the majority's at {at.term}:{at.index}"
     if (at := comparison.undecided) is not None:
         return f"the states of the peers differ at {at.term}:{at.index}, and no majority has equal ones"
-    if not shortage and node.core.short_of_space():
+    if shortage:
+        return shortage
+    if node.core.short_of_space():
         accepted = "not even deletes are" if node.is_out_of_space() else "only deletes are"
         return f"other peers of its group are short of space: {accepted} accepted"
-    # Until then it cannot take over either, so a rolling restart must wait. The default time is too short to tell.
-    if not shortage and state.config.election_min_s > ELECTION_MS / 1000 and node.clock() < state.quiet_until:
+    # A peer that may not vote yet cannot take over either, so a rolling restart must wait for it. With the default timeout,
+    # that time is too short to report.
+    has_long_timeout = state.config.election_min_s > ELECTION_MS / 1000
+    if has_long_timeout and node.clock() < state.quiet_until:
         return "restarted: it may vote when its longest election timeout has passed"
-    return shortage or "ok"
+    return "ok"
 
 
 class RaftReplica(Replica):

@@ -246,6 +246,7 @@ class GroupServer:
 
     def _write(self, call: Call) -> None:
         operation = call.args[0]
+        # The `Gate` checks only the method. Without this, a token that may write could move shards.
         if call.method == _WRITE and self.machine.moves_shards(operation.command):
             call.reply(error(Code.BAD_REQUEST, "a command that moves shards is sent as MOVE"))
             return
@@ -253,14 +254,16 @@ class GroupServer:
         def reply(outcome: OperationOutcome) -> None:
             REPLY.reach(self.group)
             try:
+                # Before the reply, so that the writer's next request follows the EXPIREs in the log.
                 if self._debt.rows >= ROWS_PER_EXPIRE and isinstance(outcome, Applied):
                     self._pay_debt(outcome.at.term)
                 body = self.encode(outcome)
                 if call.method == _WRITE:
+                    # Only an applied write has an encoded reply. One that met a frozen shard must not slow the move.
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
                         self._count()
                 elif len(operation.command) >= THROTTLED_BYTES and self._is_page(operation):
-                    body = self.page_reply(body)
+                    body = self.page_reply(body)  # a large page of a move competes with this peer's clients
                 call.reply(body)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)

@@ -101,10 +101,10 @@ class Standing:
         leader, this waits `deadline_s` for one."""
         args = [self._gid, self._me if self._past().had_shards else None]
         body = await self._controllers.poll(STANDING, args, _age_of)
-        if body is None:  # the error says why
+        if body is None:  # no leader was found: `call` waits for one, or raises an error that says why
             body = await self._controllers.call(STANDING, args, deadline_s=deadline_s)
         reply = decode_reply(body, 4)
-        if reply.code is Code.BAD_REQUEST:  # they run an earlier release
+        if reply.code is Code.BAD_REQUEST:  # they run an earlier release, which has neither STANDING nor epochs
             self._believe(0)
             reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=deadline_s), 1)
             if reply.code is Code.OK:
@@ -112,14 +112,17 @@ class Standing:
                 return
         if reply.code is not Code.OK:
             raise Refused(f"they answer {reply.code.name}")
-        (epoch, num), (retired, tokens) = _age_of(body), reply.fields[2:]
-        if num == 0 and self._past().had_shards:
+
+        epoch, num = _age_of(body)
+        retired, tokens = reply.fields[2:]
+        has_configuration = num > 0
+        if not has_configuration and self._past().had_shards:
             raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
         self._believe(epoch)
         if retired is True:
             self._store(RETIRED_FILE, f"{Retired(self._gid)}\n")
             raise Retired(self._gid)
-        if num or tokens is not None:
+        if has_configuration or tokens is not None:  # controllers that wait for a rebuild take no tokens away
             take([] if tokens is None else tokens)
         if epoch > self.epoch:  # only now: after a restart, the stored list counts as one of this epoch
             self.epoch = epoch
