@@ -159,10 +159,7 @@ def backup(
     warnings: list[str] = []
     with counter() as progress:
         if disks or at is not None:
-            if others := _given("store", "connect", *(["folder"] if disks else [])):
-                fail(f"{'--from' if disks else '--at'} reads peers' directories, and cannot take {others[0]}", USAGE)
-            if connect is not None and not disks:
-                fail("--at reads peers' directories, not the cluster in SHARDKV_CONNECT: give --from DIR", USAGE)
+            _refuse_other_sources(disks, connect)
             totals, warnings = _of_disks(disks or (folder,), target, at, without, progress)
         elif in_folder:
             totals = _of_folder(folder, target, progress)
@@ -173,6 +170,24 @@ def backup(
             fail(f"--folder and {others[0]}: give only one of them", USAGE)
         else:
             totals = _of_folder(store, target, progress)
+    _print_summary(file, totals, as_json)
+    for line in warnings:
+        warn(line)
+
+
+def _refuse_other_sources(disks: tuple[Path, ...], connect: str | None) -> None:
+    """Fail if a backup from peers' directories is also given another source."""
+    if disks:
+        if others := _given("store", "connect", "folder"):
+            fail(f"--from reads peers' directories, and cannot take {others[0]}", USAGE)
+    elif others := _given("store", "connect"):  # --at alone reads the directories in --dir
+        fail(f"--at reads peers' directories, and cannot take {others[0]}", USAGE)
+    elif connect is not None:
+        fail("--at reads peers' directories, not the cluster in SHARDKV_CONNECT: give --from DIR", USAGE)
+
+
+def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
+    piped = file == STANDARD  # then standard output has the backup itself
     if as_json:
         row = {"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes}
         click.echo(json.dumps(row), err=piped)
@@ -181,8 +196,6 @@ def backup(
         click.echo(f"{'standard output' if piped else file}: {described(totals)}, verified", err=piped)
     if piped and others_may_read_output():
         warn("other users may read the file that now has the backup: run `chmod 600` on it")
-    for line in warnings:
-        warn(line)
 
 
 def _of_disks(

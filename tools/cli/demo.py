@@ -74,7 +74,14 @@ def demo(
     if store == "kvsrv" and peers is not None:
         fail("--peers needs --store kvraft: a kvsrv is a single server", 2)
     told_to_end()
-    counts = [1] if store == "kvsrv" else [int(peers)] if peers else [3] if html else [3, 5]
+    if store == "kvsrv":
+        counts = [1]
+    elif peers:
+        counts = [int(peers)]
+    elif html:  # the page shows one run
+        counts = [3]
+    else:
+        counts = [3, 5]
     if not as_json:
         click.echo("\n".join(wrapped(INTRODUCTION, WIDTH)))
     outcomes = [_one(count, store, down, lease_reads, keep, html, as_json) for count in counts]
@@ -84,17 +91,18 @@ def demo(
 def _one(
     peers: int, store: str, down: str, lease_reads: bool, keep: bool, html: Path | None, as_json: bool
 ) -> DemoResult:
-    from shardkv.tools.demos.demo import run_demo, write_page
+    """Run the demo once, and print its steps and its result. A run that fails keeps its directories."""
+    from shardkv.tools.demos.demo import run_demo
 
     folder = Path(tempfile.mkdtemp(prefix="shardkv-demo-"))
     disk = folder / "killed"
-    told: list[tuple[int, str]] = []
+    steps: list[tuple[int, str]] = []
 
     def tell(line: str) -> None:
-        told.append((time.time_ns() // 1_000_000, line))
+        steps.append((time.time_ns() // 1_000_000, line))
         if not as_json:
             with suppress(OutputLost):  # a reader such as `head` has gone: that does not fail the run, which cleans up
-                click.echo("\n".join(wrapped(line, WIDTH, f"{len(told):2}. ", "    ")))
+                click.echo("\n".join(wrapped(line, WIDTH, f"{len(steps):2}. ", "    ")))
 
     if not as_json:
         click.echo()
@@ -106,36 +114,47 @@ def _one(
             shutil.rmtree(folder, ignore_errors=True)
         raise
     if html is not None:
-        try:
-            problems = [*filter(None, [outcome.error]), *outcome.findings]
-            write_page(
-                html, folder / "cluster", told, [] if outcome.passed else problems or ["the peer did not recover"]
-            )
-        except OSError as error:
-            outcome.findings.append(f"{html} cannot be written: {error.strerror}")
-            outcome.passed = False
+        _write_html(html, folder / "cluster", steps, outcome)
     if outcome.passed and not keep:
         shutil.rmtree(folder / "cluster", ignore_errors=True)
         with suppress(OSError):  # then the copy stays where it is, and so does its folder
-            disk = disk if as_json else _replace_last_copy(disk, peers)
+            if not as_json:  # with --json no copy was made
+                disk = _replace_last_copy(disk, peers)
             folder.rmdir()
     if as_json:
         put_out({k: round(v, 4) if isinstance(v, float) else v for k, v in asdict(outcome).items()})
     else:
-        word = "... Passed --" if outcome.passed else "... FAILED --"
-        times = f"time {outcome.seconds:4.1f}s #peers {peers} #RPCs {outcome.rpcs:5d} #Ops {outcome.ops:4d}"
-        click.echo(f"  {word}  {times}")
-        if disk.exists():
-            click.echo(f"\nTo look at the disk of {outcome.killed} as the kill left it, run:")
-            click.echo("  " + command([*_program(), "inspect", "info"], disk))
+        _print_result(outcome, peers, disk)
         if keep and outcome.passed:
             click.echo(f"The directories of all peers are kept in {folder / 'cluster'}")
-    for problem in [outcome.error, *outcome.findings]:
-        if problem:
-            click.echo(f"shardkv demo: {problem}", err=True)
+    for problem in filter(None, [outcome.error, *outcome.findings]):
+        click.echo(f"shardkv demo: {problem}", err=True)
     if not outcome.passed:
         click.echo(f"shardkv demo: the directories are kept in {folder}", err=True)
     return outcome
+
+
+def _write_html(html: Path, cluster: Path, steps: list[tuple[int, str]], outcome: DemoResult) -> None:
+    """Write the page of a run. If that fails, mark `outcome` as failed."""
+    from shardkv.tools.demos.demo import write_page
+
+    problems: list[str] = []
+    if not outcome.passed:
+        problems = [*filter(None, [outcome.error]), *outcome.findings] or ["the peer did not recover"]
+    try:
+        write_page(html, cluster, steps, problems)
+    except OSError as error:
+        outcome.findings.append(f"{html} cannot be written: {error.strerror}")
+        outcome.passed = False
+
+
+def _print_result(outcome: DemoResult, peers: int, disk: Path) -> None:
+    word = "... Passed --" if outcome.passed else "... FAILED --"
+    times = f"time {outcome.seconds:4.1f}s #peers {peers} #RPCs {outcome.rpcs:5d} #Ops {outcome.ops:4d}"
+    click.echo(f"  {word}  {times}")
+    if disk.exists():
+        click.echo(f"\nTo look at the disk of {outcome.killed} as the kill left it, run:")
+        click.echo("  " + command([*_program(), "inspect", "info"], disk))
 
 
 def _replace_last_copy(disk: Path, peers: int) -> Path:

@@ -72,10 +72,14 @@ class WithOldCommands(Commands):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """See `click.Group`."""
         name, *words = args
-        found = words if name in ("mutants", "scenarios") else _old_powercut(words) if name == "powercut" else None
-        if found is None:
+        test_args: list[str] | None = None
+        if name in ("mutants", "scenarios"):
+            test_args = words
+        elif name == "powercut":
+            test_args = _old_powercut(words)
+        if test_args is None:
             return super().resolve_command(ctx, args)
-        return name, click.Command(name, callback=lambda: _run_tests(name, found)), []
+        return name, click.Command(name, callback=lambda: _run_tests(name, test_args)), []
 
 
 def _old_powercut(words: list[str]) -> list[str] | None:

@@ -97,6 +97,23 @@ def progress(wanted: int) -> Any:
     return told
 
 
+def _summary(report: Report) -> str:
+    if report.complete:
+        coverage = "all"
+    elif "every" in report.candidates:
+        coverage = "incomplete"
+    else:
+        coverage = "a sample"
+    if report.failures:
+        result = f"{len(report.failures)} are wrong"
+    elif report.complete:
+        result = "all are right"
+    else:
+        result = "none is wrong"  # says nothing about the states that were not tried
+    tried = f"{report.recovered} states that a power cut may leave at {report.points} points"
+    return f"{tried} ({coverage}): {result}; {report.seconds:.0f} s"
+
+
 def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None:
     from shardkv.tools.testkit.powercut.campaign import combinations
 
@@ -108,16 +125,7 @@ def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None
     if as_json:
         put_out(row)
         return
-    every = "all" if report.complete else "incomplete" if "every" in report.candidates else "a sample"
-    result = (
-        f"{len(report.failures)} are wrong"
-        if report.failures
-        else "all are right"
-        if report.complete
-        else "none is wrong"
-    )
-    tried = f"{report.recovered} states that a power cut may leave at {report.points} points"
-    click.echo(f"{tried} ({every}): {result}; {report.seconds:.0f} s")
+    click.echo(_summary(report))
     for gap in report.gaps:
         click.echo(f"not tried: {gap}")
     if not (report.complete or report.gaps or report.failures) and (

@@ -115,7 +115,11 @@ def init(
         fail("--tls and --insecure are opposites", USAGE)
     if wrong := wrong_option(settings):
         fail(wrong, USAGE)
-    encrypt = True if tls else False if insecure else None
+    encrypt: bool | None = None  # only between machines
+    if tls:
+        encrypt = True
+    elif insecure:
+        encrypt = False
     specs = {0: GroupSpec.fresh(checked_addresses("--ctrl", ",".join(controllers)))}
     for gid, text in enumerate(groups, 1):
         specs[gid] = GroupSpec.fresh(checked_addresses("--group", text))
@@ -196,7 +200,12 @@ def _peer_options(command: Command) -> Command:
     """They are texts here. The table checks them, as it does their variables."""
     for row in reversed(KEYS[File.OPTIONS]):
         allowed = row.kind.allowed
-        metavar = "TEXT" if allowed is None else "N" if isinstance(allowed, range) else "|".join(allowed)
+        if allowed is None:
+            metavar = "TEXT"
+        elif isinstance(allowed, range):
+            metavar = "N"
+        else:
+            metavar = "|".join(allowed)
         how: dict[str, Any] = {"is_flag": True} if row.kind is BOOLEAN else {"metavar": metavar}
         command = click.option(option_name(row.key), help=row.serve, **how)(command)
     return command

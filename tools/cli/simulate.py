@@ -88,8 +88,9 @@ def simulate(
         told=lambda outcome: _tell(outcome, as_json),
     )
     _sums(report, marks, as_json)
-    codes = [_CODES[outcome.verdict] for outcome in report.failures]
-    sys.exit(min(codes) if codes else DIFFERS if report.differing else 0)
+    if report.failures:
+        sys.exit(min(_CODES[outcome.verdict] for outcome in report.failures))
+    sys.exit(DIFFERS if report.differing else 0)
 
 
 def _one(seed: int, invariants: bool, events: bool, html: Path | None, as_json: bool) -> None:

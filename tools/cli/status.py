@@ -20,6 +20,7 @@ from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_keys
 
 if TYPE_CHECKING:
+    from shardkv.client.router import Routing
     from shardkv.tools.cluster.remote.health import GroupHealth, Health
     from shardkv.tools.cluster.remote.peer_calls import PeerRow
 
@@ -138,18 +139,27 @@ def _group_text(group: GroupHealth, unused: bool) -> str:
 
 
 def _shard_texts(health: Health) -> Iterator[str]:
-    """Which shards are not served, and why."""
+    """Say which shards are not served, and why."""
     routing = health.routing
     if routing is None:
         yield "shards: not checked, the controllers did not return the configuration. There may be more groups"
-        return
-    if not health.unserved:
-        new = "none yet, no group has joined: see `shardkv ctrl join --help`"
-        new = "NOT SERVED, there is no configuration" if any(step.is_due for step in health.steps) else new
-        yield f"shards: {f'all {len(routing.current.shards)} are served' if routing.current.num else new}"
+    elif health.unserved:
+        yield from _unserved_texts(health, routing)
+    elif routing.current.num:
+        yield f"shards: all {len(routing.current.shards)} are served"
+    elif any(
+        step.is_due for step in health.steps
+    ):  # the cluster is not simply new: it waits for a rebuild, for example
+        yield "shards: NOT SERVED, there is no configuration"
+    else:
+        yield "shards: none yet, no group has joined: see `shardkv ctrl join --help`"
+
+
+def _unserved_texts(health: Health, routing: Routing) -> Iterator[str]:
+    """Yield one line for each reason why shards are not served."""
+    # A group that refuses this command may well serve its clients.
     refused = {gid for gid, group in health.groups.items() if group.refused and group.leader is None}
-    leaders = {gid: group.leader for gid, group in health.groups.items() if gid and group.leader is not None}
-    states = {(gid, shard): state for gid, leader in leaders.items() for shard, state, *_ in leader["shards"]}
+    states = _states_at_leaders(health)
     reasons: dict[str, list[int]] = {}
     for shard, gid in health.unserved.items():
         if shard in health.unreadable:
@@ -160,15 +170,21 @@ def _shard_texts(health: Health) -> Iterator[str]:
             why = f"group {gid} {'has refused the request' if gid in refused else 'cannot serve'}"
         elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
             why = f"they are moving to group {target}: see `shardkv ctrl status`"
+        elif gid:
+            why = _why_the_owner_does_not_serve(gid, states.get((gid, shard), "absent"))
         else:
-            why = (
-                _why_the_owner_does_not_serve(gid, states.get((gid, shard), "absent")) if gid else "no group owns them"
-            )
+            why = "no group owns them"
         reasons.setdefault(why, []).append(shard)
     for why, shards in reasons.items():
         more = f" and {len(shards) - SHARDS_SHOWN} more" if len(shards) > SHARDS_SHOWN else ""
         what = "NOT CHECKED" if health.unserved[shards[0]] in refused else "NOT SERVED"
         yield f"shards {what}: {', '.join(map(str, shards[:SHARDS_SHOWN]))}{more}: {why}"
+
+
+def _states_at_leaders(health: Health) -> dict[tuple[int, int], str]:
+    """Map (gid, shard) to the shard's state at the leader of that shard group."""
+    leaders = {gid: group.leader for gid, group in health.groups.items() if gid and group.leader is not None}
+    return {(gid, shard): state for gid, leader in leaders.items() for shard, state, *_ in leader["shards"]}
 
 
 def _why_the_owner_does_not_serve(gid: int, state: str) -> str:

@@ -219,7 +219,12 @@ def picture(found: Frame) -> Group:
         if gid not in (None, peer["gid"]):
             table.add_row()
         gid = peer["gid"]
-        state = "no space" if peer["no_space"] else "refused" if peer["name"] in found.refused else peer["state"]
+        if peer["no_space"]:
+            state = "no space"
+        elif peer["name"] in found.refused:
+            state = "refused"
+        else:
+            state = peer["state"]
         table.add_row(
             peer["name"],
             Text(state, "bold red" if peer["no_space"] else STATES.get(peer["state"], "")),

@@ -268,7 +268,12 @@ class PeerProcess:
             if (words := last_line(text)) and _event(words.encode()) is None:
                 return last_error(text)
         code = self.exit_code()
-        how = "" if code is None else f" by signal {-code}" if code < 0 else f" with exit code {code}"
+        if code is None:
+            how = ""
+        elif code < 0:
+            how = f" by signal {-code}"
+        else:
+            how = f" with exit code {code}"
         return f"it ended{how} without an error message; its log is {self.log_file}"
 
     async def wait_event(self, kind: str, limit_s: float) -> dict[str, Any]:

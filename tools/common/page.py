@@ -114,9 +114,14 @@ class Axis:
             return f"{self.unit} {value:g}" if self.unit else number(value)
         if self.zero_ms:
             text = _utc(self.zero_ms, value)
-            return text[:16] if step >= 7200 else text[11:19] if step >= 1 else text[11:]
-        scale, unit = (3600, "h") if step >= 3600 else (60, "min") if step >= 60 else (1, "s")
-        return f"{value / scale:.12g} {unit}"
+            if step >= 7200:
+                return text[:16]  # the date, hours and minutes
+            return text[11:19] if step >= 1 else text[11:]  # the time of day, without or with a fraction
+        if step >= 3600:
+            return f"{value / 3600:.12g} h"
+        if step >= 60:
+            return f"{value / 60:.12g} min"
+        return f"{value:.12g} s"
 
 
 # --- lanes -----------------------------------------------------------------------------------------------------------

@@ -166,30 +166,44 @@ class _Table:
         return True
 
     def _check(self, text: str, cells: list[str]) -> None:
-        """Compare the cells with the text that they were read from."""
-        header, key_at, value_at = self.header, self.key_at, self.value_at
+        """Compare the cells with the text that they were read from, and note what was dropped or is ambiguous."""
+        header = self.header
         if self.is_plain:
-            if self.ends_in_lf and text.endswith("\r\n"):
-                self._note("the carriage return at the end is kept, because the header has none: check the line ends")
-            if self.quoting == "backslash" and not cells[value_at] and "\\N" in text:
-                self._note("NULL (\\N) is loaded as an empty value")
+            self._check_plain(text, cells)
             return
         if '"' in text:
-            if len(self.raw) > 1 and not self.quoting and _may_hide_rows(cells, header):
-                self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
-            if self.may_be_plain:
-                split = text.rstrip("\r\n").split(header.delimiter)
-                if len(split) != len(cells) or split[key_at] != cells[key_at] or split[value_at] != cells[value_at]:
-                    self._note(_QUOTES)
-                if '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells):
-                    self.notes.muted.discard(_QUOTES)
+            self._check_quotes(text, cells)
         if header.is_spaced and text.count(gap := f"{header.delimiter} ") > "\0".join(cells).count(gap):
             self._note("spaces after delimiters are dropped, as in the header: use --quoting none to keep them")
-        if self.is_doubtful:
-            if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[key_at]} {cells[value_at]}"):
+        if self.is_doubtful:  # it is read as CSV, but may be a database's export
+            if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[self.key_at]} {cells[self.value_at]}"):
                 self._note(_BACKSLASHES)
             if self.ends_in_lf and text.endswith(("\r", "\r\n")):
                 self._note("a carriage return is dropped: use --quoting none to keep it, or --quoting csv to confirm")
+
+    def _check_plain(self, text: str, cells: list[str]) -> None:
+        if self.ends_in_lf and text.endswith("\r\n"):
+            self._note("the carriage return at the end is kept, because the header has none: check the line ends")
+        if self.quoting == "backslash" and not cells[self.value_at] and "\\N" in text:
+            self._note("NULL (\\N) is loaded as an empty value")
+
+    def _check_quotes(self, text: str, cells: list[str]) -> None:
+        """Note quotes that were read as CSV's, but may be data."""
+        if len(self.raw) > 1 and not self.quoting and _may_hide_rows(cells, self.header):
+            self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
+        if not self.may_be_plain:
+            return
+        plain = text.rstrip("\r\n").split(self.header.delimiter)
+        if (
+            len(plain) != len(cells)
+            or plain[self.key_at] != cells[self.key_at]
+            or plain[self.value_at] != cells[self.value_at]
+        ):
+            self._note(_QUOTES)
+        # A CSV writer doubles each quote in a cell. A bare one casts doubt on the quotes of all rows.
+        has_bare_quote = '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells)
+        if has_bare_quote:
+            self.notes.muted.discard(_QUOTES)
 
 
 def _unescaped(found: re.Match[str]) -> str:

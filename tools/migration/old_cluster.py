@@ -194,39 +194,62 @@ class OldCluster:
 
 def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: Tell) -> OldCluster:
     """Read these peers. Their rows can be read until `stack` ends. Raises `ClusterError`."""
-    peers: dict[int, list[_OldPeer]] = {0: []}
-    cluster = None if manifest is None else manifest.cluster
-    for directory in directories:
-        tell(f"checking {directory.name}")
-        peer = read_peer(stack, directory, cluster)
-        cluster = cluster if peer.stamp is None else peer.stamp.cluster
-        peers.setdefault((split_name(peer.name) or (0, 0))[0], []).append(peer)
+    peers = _read_peers(stack, directories, manifest, tell)
     tell("reading group 0")
     groups = {0: _read_group(0, peers[0], None)}
     history, running = _read_configurations(groups[0].shards.get(0, OldShard()))
     configs = [past.config for past in (*history[-1:], *running)]
     shards = _count_shards(peers, configs, manifest)
-    configs = configs if history else [ShardConfig.initial(shards), *configs]
-    # Without a configuration to go by, each group may have keys.
-    needed = {0, *(gid for config in configs for gid in config.groups), *(peers if groups[0].doubt else ())}
+    if not history:
+        configs = [ShardConfig.initial(shards), *configs]
+
+    needed = {0}.union(*(config.groups for config in configs))
+    if groups[0].doubt:  # without a configuration to go by, each group may have keys
+        needed.update(peers)
     for gid in sorted((peers.keys() | needed) - {0}):
         tell(f"reading group {gid}")
         groups[gid] = _read_group(gid, peers.get(gid, []), shards)
-        if beyond := [number for number, copy in groups[gid].shards.items() if copy.state and number >= shards]:
-            raise ClusterError(
-                f"group {gid} has shard {max(beyond)}, but the cluster seems to have only {shards} shards, so nothing "
-                f"was changed: put its own {MANIFEST_FILE} and its controllers there, and remove what belongs to another"
-            )
+        _refuse_extra_shards(gid, groups[gid], shards)
+
     doubts = [groups[gid].doubt for gid in sorted(needed) if groups[gid].doubt]
     chosen = [_newest_copy(number, groups, configs) for number in range(shards)]
     if lost := [str(number) for number, (_, sure) in enumerate(chosen) if not sure]:
         doubts.append(f"the newest copy of these shards is not here: {', '.join(lost)}")
-    sizes = {gid: len(names) for config in configs for gid, names in config.groups.items()}
-    sizes |= {gid: group.size or sizes.get(gid, 1) for gid, group in groups.items()}
     store = "kvsrv" if any(peer.kvsrv for peer in peers[0]) else "kvraft"
-    found = OldCluster(sizes, store, shards, history, [copy for copy, _ in chosen], doubts)
-    _finish_change(found, running)
-    return found
+    cluster = OldCluster(_group_sizes(groups, configs), store, shards, history, [copy for copy, _ in chosen], doubts)
+    _finish_change(cluster, running)
+    return cluster
+
+
+def _read_peers(
+    stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: Tell
+) -> dict[int, list[_OldPeer]]:
+    """Read the peers, and return them by group. Without a manifest, the first stamp decides which cluster is meant."""
+    peers: dict[int, list[_OldPeer]] = {0: []}
+    cluster_id = None if manifest is None else manifest.cluster
+    for directory in directories:
+        tell(f"checking {directory.name}")
+        peer = read_peer(stack, directory, cluster_id)
+        if peer.stamp is not None:
+            cluster_id = peer.stamp.cluster
+        gid, _ = split_name(peer.name) or (0, 0)
+        peers.setdefault(gid, []).append(peer)
+    return peers
+
+
+def _refuse_extra_shards(gid: int, group: _OldGroup, shards: int) -> None:
+    """Raise `ClusterError` if the group has a shard beyond the cluster's last, whose keys would be left behind."""
+    if beyond := [number for number, copy in group.shards.items() if copy.state and number >= shards]:
+        raise ClusterError(
+            f"group {gid} has shard {max(beyond)}, but the cluster seems to have only {shards} shards, so nothing "
+            f"was changed: put its own {MANIFEST_FILE} and its controllers there, and remove what belongs to another"
+        )
+
+
+def _group_sizes(groups: Mapping[int, _OldGroup], configs: list[ShardConfig]) -> dict[int, int]:
+    """Count each group's peers: by its own disks, or else by the newest configuration that has it."""
+    configured = {gid: len(names) for config in configs for gid, names in config.groups.items()}
+    return configured | {gid: group.size or configured.get(gid, 1) for gid, group in groups.items()}
 
 
 def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig], manifest: Manifest | None) -> int:

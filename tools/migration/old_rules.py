@@ -126,6 +126,16 @@ class OldShard:
         digest = blake2b(client + payload, digest_size=16).digest()
         self.arrived = Totals.of([self.arrived, (1, int.from_bytes(digest))])
 
+    def add_chunk(self, items: list[Any]) -> None:
+        """Take the items of a move, in which positions and payloads alternate."""
+        for position, payload in zip(items[::2], items[1::2], strict=True):
+            self.position = position
+            is_row = position[0] == 0
+            if is_row:
+                self.set(position[1:], payload)
+            else:
+                self.add_session(position[1:], payload)
+
     def admits(self, op: Operation) -> bool:
         """Whether an operation is new. If so, its session remembers it."""
         known = self.sessions.get(op.client)
@@ -179,28 +189,29 @@ class OldMachine:
             shard.set(key, None if value is None else u64(version + 1) + value)  # a deleted key began at 1 again
 
     def _move(self, tag: int, number: int, num: int, rest: list[Any]) -> None:
+        """Apply a command that moves shard `number` for configuration `num`. Ignore one that does not fit its state."""
         shard = self.shards.setdefault(number, OldShard())
+        # A chunk is [the position that it follows, its encoded items].
         items = array(loads(rest[1])) if tag == _CHUNK and len(rest) == 2 and rest[1] else []
-        if num < shard.num or (items and items[0] <= rest[0]):
+        if num < shard.num:  # a late command of an earlier change
             return
-        if tag in (_CHUNK, _INSTALL) and num > shard.num and shard.state != SERVING:
+        if items and items[0] <= rest[0]:  # a chunk must advance the position
+            return
+        begins_a_copy = tag in (_CHUNK, _INSTALL) and num > shard.num and shard.state != SERVING
+        if begins_a_copy:
             shard = self.shards[number] = OldShard(STAGING, num)
         staging = (shard.state, shard.num) == (STAGING, num)
         match rest:
             case [int(gid), list()] if tag == _FREEZE and shard.state == SERVING and num > shard.num:
-                if gid != NOBODY or not shard.totals.rows:
+                if gid != NOBODY or not shard.totals.rows:  # only an empty shard may be left without an owner
                     shard.state, shard.num, shard.target = FROZEN, num, gid
-            case [shard.position, bytes()] if tag == _CHUNK and staging:
-                for shard.position, payload in zip(items[::2], items[1::2], strict=True):
-                    if shard.position[0] == 0:
-                        shard.set(shard.position[1:], payload)
-                    else:
-                        shard.add_session(shard.position[1:], payload)
+            case [shard.position, bytes()] if tag == _CHUNK and staging:  # only the chunk that comes next
+                shard.add_chunk(items)
             case [[rows, _, of_rows, sessions, of_sessions, tick, horizon, last]] if tag == _INSTALL and staging:
                 wanted = (rows, int.from_bytes(of_rows)), (sessions, int.from_bytes(of_sessions)), last
                 if (shard.totals, shard.arrived, shard.position) == wanted:
                     shard.state, shard.tick, shard.horizon = SERVING, tick, horizon
-                elif shard.position >= last:
+                elif shard.position >= last:  # all has arrived, but the totals differ: the copy begins again
                     self.shards[number] = OldShard(STAGING, num)
             case [] if tag == _DELETE_SHARD and shard.state == FROZEN:
                 self.shards[number] = OldShard(DELETED, num)

@@ -155,8 +155,11 @@ class Recovery:
     # --- to plan -----------------------------------------------------------------------------------------------------
 
     async def plan(self) -> Plan | None:
-        """None if this request has recovered the groups already. Raises `Refused`, `Unavailable`."""
-        client, lost = self._client, set(self._lost)
+        """Decide where each shard comes from. Return None if this request has recovered the groups already.
+
+        Raises `Refused` and `Unavailable`."""
+        client = self._client
+        lost = set(self._lost)
         require_repair_level(await api.cluster_level(client), "a recovery")
         routing = await client.routing()
         made, retired = await api.repairs(client)
@@ -167,51 +170,73 @@ class Recovery:
             raise NoMember(min(strangers))
         self._since = self._since or current.num + 1
         done = not lost & routing.addresses.keys()
-        if lost & retired:
+        if lost & retired:  # a recovery has begun, perhaps that of another operator
             await self._require_own(made, done=done)
         if done:
             return None
-        plan, repairs = Plan(), Repairs(retired=frozenset(retired), made=tuple(made))
+
+        repairs = Repairs(retired=frozenset(retired), made=tuple(made))
         require_all_left_out(lost, current, repairs)
-        num = None if following is None else following.num  # `made` was read later, and may have a later change
-        running = [one for one in made if one.kind == RECOVERY and one.num == num and lost & set(one.lost)]
-        if running and set(running[0].lost) != lost & current.groups.keys():
-            raise Refused(
-                f"a recovery of {listed('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
-            )
-        if running:
-            plan.posted = following
+        is_posted = self._is_posted(routing, made)
+        plan = Plan(posted=following if is_posted else None)
         members = await self._members((plan.posted or current).groups.keys() - lost - repairs.lost)
-        if not running and following is not None:
+        if not is_posted and following is not None:  # another change runs, and may be moving shards to the lost groups
             self._follow_moves(plan, current, following, members)
         shards = {shard for gid in lost for shard in current.shards_of(gid)} | {shard for shard, _ in plan.arrived}
         self._choose(plan, sorted(shards), members)
-        self._held = self._held if plan.posted else plan.held
+        if not plan.posted:  # afterwards `held` also has what this recovery has copied
+            self._held = plan.held
         if lost & repairs.left_out:  # the controllers that knew these groups' numbers are gone, as after a restore
-            seen = [record.num for found in members.values() for record in found.shards.values()]
+            seen = [record.num for member in members.values() for record in member.shards.values()]
             # One margin less than a restore skips, so that a later restore is above this recovery.
             plan.highest = number_for(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - MARGIN
         return plan
 
+    def _is_posted(self, routing: Routing, made: Sequence[Repair]) -> bool:
+        """Return whether the running change recovers the lost groups. Raises `Refused` if its groups only overlap them."""
+        # `made` was read after `routing`, and may have a later change.
+        num = None if routing.next is None else routing.next.num
+        running = [repair for repair in self._recoveries_among(made) if repair.num == num]
+        if running and set(running[0].lost) != set(self._lost) & routing.current.groups.keys():
+            raise Refused(
+                f"a recovery of {listed('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
+            )
+        return bool(running)
+
+    def _recoveries_among(self, made: Sequence[Repair]) -> list[Repair]:
+        """Select the repairs that recover one of the lost groups."""
+        return [repair for repair in made if repair.kind == RECOVERY and set(self._lost) & set(repair.lost)]
+
     async def _require_own(self, made: Sequence[Repair], *, done: bool) -> None:
         """Raise `Refused` if another request recovers one of the groups or has done so, or if this one was cancelled."""
         lost = set(self._lost)
-        found = [one for one in api.recoveries_in(await self._client.status()) if lost & set(one.asked.lost)]
-        for one in found:
-            targets = self._asked.targets or (one.asked.targets if one.num else ())  # a posted change has them
-            if not one.asked.same(self._asked._replace(targets=targets)):
-                raise OtherRecovery(one.asked, done=one.done)
-        repairs = [one for one in made if one.kind == RECOVERY and lost & set(one.lost)]
-        last = {gid: one for one in repairs for gid in lost & set(one.lost)}
-        for repair in repairs:
-            matters = repair.num >= self._since or (done and repair in last.values())
-            if matters and not (found and found[0].num == repair.num) and not self._has_sources_of(repair.text):
-                advice = ". If it is unfinished, run that one again, or first `shardkv ctrl cancel`" if not done else ""
-                raise Refused(f"another request came first. Change {repair.num} is the {repair.text}{advice}")
-        ids = [one.asked.id for one in found]
+        records = [record for record in api.recoveries_in(await self._client.status()) if lost & set(record.asked.lost)]
+        for record in records:
+            targets = self._asked.targets
+            if not targets and record.num:  # a posted change has its targets, so a rerun need not name them
+                targets = record.asked.targets
+            if not record.asked.same(self._asked._replace(targets=targets)):
+                raise OtherRecovery(record.asked, done=record.done)
+        own_record = records[0] if records else None
+        self._require_own_history(made, own_record, done=done)
+
+        # A request that this run has stored, or has seen stored, is missing after a cancellation.
+        ids = [record.asked.id for record in records]
         if (self._asked.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):
             raise Refused(f"this recovery was cancelled: {listed('group', lost)} must be recovered again")
-        self._recorded = found[0] if found else None
+        self._recorded = own_record
+
+    def _require_own_history(self, made: Sequence[Repair], own_record: RecordedRecovery | None, *, done: bool) -> None:
+        """Raise `Refused` if a change without a stored request recovers one of the groups from other sources."""
+        repairs = self._recoveries_among(made)
+        last_of_group = {gid: repair for repair in repairs for gid in repair.lost if gid in self._lost}
+        for repair in repairs:
+            # A change that ended before this run began counts only if the shards now come from it.
+            matters = repair.num >= self._since or (done and repair in last_of_group.values())
+            is_recorded_as_own = own_record is not None and own_record.num == repair.num
+            if matters and not is_recorded_as_own and not self._has_sources_of(repair.text):
+                advice = ". If it is unfinished, run that one again, or first `shardkv ctrl cancel`" if not done else ""
+                raise Refused(f"another request came first. Change {repair.num} is the {repair.text}{advice}")
 
     def _has_sources_of(self, text: str) -> bool:
         """Whether this request would take each shard that a `Repair` names from the same copy."""

@@ -156,30 +156,36 @@ async def _require_own_address(
 
 
 async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
-    """How each other member is, in words."""
-    found: dict[int, str] = {}
+    """Ask all other members at once. Return how each is, in words."""
+    states: dict[int, str] = {}
 
     async def ask(peer: int) -> None:
-        address = address_text(settings.peers[peer])
-        try:
-            reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
-            if (empty := empty_peer_in(reply)) is not None:
-                known = {empty.peer}
-            elif (disks := decode_disk_ids(*array(reply, 3)[1:])).formed:
-                found[peer] = FORMED
-                return
-            else:
-                known = set(disks.ids)
-            found[peer] = NEW if known == {peer} else FORMING if len(known) > 1 else f"is not at {address}"
-        except TurnedAway as refusal:
-            found[peer] = f"and this peer refuse each other ({refusal})"
-        except (CallFailed, CodecError):
-            found[peer] = "does not answer"
+        states[peer] = await _ask_member(rpc, settings, peer)
 
     async with trio.open_nursery() as nursery:
         for peer in sorted(settings.peers.keys() - {settings.peer}):
             nursery.start_soon(ask, peer)
-    return found
+    return states
+
+
+async def _ask_member(rpc: RpcClient, settings: PeerSettings, peer: int) -> str:
+    address = address_text(settings.peers[peer])
+    try:
+        reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
+        if (empty := empty_peer_in(reply)) is not None:
+            known_peers = {empty.peer}
+        elif (disks := decode_disk_ids(*array(reply, 3)[1:])).formed:
+            return FORMED
+        else:
+            known_peers = set(disks.ids)
+    except TurnedAway as refusal:
+        return f"and this peer refuse each other ({refusal})"
+    except (CallFailed, CodecError):
+        return "does not answer"
+    if len(known_peers) > 1:
+        return FORMING
+    # A new peer knows only itself, which shows who has answered.
+    return NEW if known_peers == {peer} else f"is not at {address}"
 
 
 async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:

@@ -156,33 +156,45 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
         living = [row for row in await remote.peers() if "role" in row]
     listed = set(manifest.addresses().values())  # one new peer with old settings must not confirm an old file
     named = {tuple(row["controllers"]) for row in living if row["address"] in listed}
-    old, manifest = manifest, manifest.with_group(0, _placed(manifest, addresses, named))
+    old = manifest
+    manifest = old.with_group(0, _placed(old, addresses, named))
     controllers = [first_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
-    files = [settings_file(folder, name) for gid in manifest.groups if gid for name in manifest.names(gid)]
-    others = [read_settings(file) for file in files if file.exists()]
+    others = _shard_peers_in(folder, manifest)
     without_file = {name: at for name, at in manifest.addresses(0).items() if not settings_file(folder, name).exists()}
     certificates = certificates_for(folder, manifest, without_file)
-    await _require_stopped(old, controllers, {at for there in (*named, manifest.controllers) for at in there})
+    await _require_stopped(old, controllers, set(manifest.controllers).union(*named))
     _check_directories(controllers)
-    level = max(
-        _level_in(one.directory for one in (*controllers, *others)),
-        *(status["level"] for status in living),
-        *(one.level for one in (*controllers, *others) if one.name not in without_file and not one.added),
-        FIRST_LEVEL,
-    )
-    known = [*old.groups[0].incarnations, *(max(one.incarnation, own_incarnation(one) or 0) for one in controllers)]
-    manifest = manifest.with_group(0, _renewed(manifest.groups[0], known))
+
+    level = max([_level_of([*controllers, *others], without_file), *(status["level"] for status in living)])
+    # `cluster.toml` may be old, so a controller's own file or disk may have a later incarnation.
+    incarnations = [max(peer.incarnation, own_incarnation(peer) or 0) for peer in controllers]
+    manifest = manifest.with_group(0, _renewed(manifest.groups[0], [*old.groups[0].incarnations, *incarnations]))
+
     write_certificates(folder, certificates)
     changed = []
-    for one in controllers:
-        set_aside(one.directory)
-        changed.append(write_first_file(folder, manifest, 0, one.peer, level))
-    for one in others:
-        if addresses and one.controllers != manifest.controllers:
-            write_peer_settings(folder, replace(one, controllers=manifest.controllers), folder)
-            changed.append(settings_file(folder, one.name))
+    for controller in controllers:
+        set_aside(controller.directory)
+        changed.append(write_first_file(folder, manifest, 0, controller.peer, level))
+    for peer in others:
+        if addresses and peer.controllers != manifest.controllers:
+            write_peer_settings(folder, replace(peer, controllers=manifest.controllers), folder)
+            changed.append(settings_file(folder, peer.name))
     write_manifest(folder, manifest)
     return changed
+
+
+def _shard_peers_in(folder: Path, manifest: Manifest) -> list[PeerSettings]:
+    """Read the settings of the shard groups' peers whose files are in this folder."""
+    files = [settings_file(folder, name) for gid in manifest.groups if gid for name in manifest.names(gid)]
+    return [read_settings(file) for file in files if file.exists()]
+
+
+def _level_of(peers: Sequence[PeerSettings], without_file: Collection[str]) -> int:
+    """Return the highest feature level that the disks and settings files of these peers show."""
+    on_disks = _level_in(peer.directory for peer in peers)
+    # `level` is what a new group begins with, so only the file of a founding member says something about the cluster.
+    in_files = [peer.level for peer in peers if peer.name not in without_file and not peer.added]
+    return max([on_disks, *in_files])
 
 
 def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tuple[str, ...]]) -> GroupSpec:

@@ -84,7 +84,7 @@ async def finish_rebalancing(client: ControllerClient, gid: int, deadline_s: flo
                 await reach(moved(client, fullest[0], gid), deadline_s)
                 config = await client.query(deadline_s=deadline_s)
     except (Maybe, Refused, Unavailable) as error:
-        kind = Maybe if isinstance(error, Maybe) else Refused if isinstance(error, Refused) else Unavailable
+        kind = next(base for base in (Maybe, Refused, Unavailable) if isinstance(error, base))
         raise kind(f"group {gid} is a member, but may not have its share of the shards yet: {error}") from error
 
 
@@ -176,6 +176,8 @@ async def _give_up(client: ControllerClient, request: bytes) -> int | KvError:
                 return Dropped(f"the change had not begun, and was dropped, as `{show}` shows: a rerun asks again")
             await trio.sleep(POLL_S)  # it is its turn
             state, num, why = await client.request_state(request)
+        if state is RequestState.RUNS:
+            return _continues(num, request)
         if state is not RequestState.UNKNOWN:
-            return _continues(num, request) if state is RequestState.RUNS else Refused(why) if why else num
+            return Refused(why) if why else num
     return Maybe(f"it is not known whether the change has begun: `{show}` shows that")

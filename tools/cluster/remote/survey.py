@@ -152,34 +152,67 @@ async def _round(cluster: RunningCluster, situation: Situation, goals: Mapping[i
 
 
 def _completed(told: Situation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]) -> Situation:
-    """Add what the peers show. A later rebuild forgets that a group was given up, but its peers still claim shards."""
-    groups = {
+    """Add what the peers show to what the directory and the controllers have `told`.
+
+    `retired` are the groups that the directory lists as given up. `old` has the replaced controllers that answer, by address.
+    """
+    wanted = {
         gid: group for gid, group in health.groups.items() if gid == 0 or gid in told.members or gid not in retired
     }
-    answering = running(row for group in health.groups.values() for row in group.rows)
-    claim = {row["gid"] for row in answering if row["gid"] and any(one[1] == "serving" for one in row["shards"])}
-    given_up = told.retired | (claim - told.members if told.num else set())
+    return _with_peers(_with_groups(told, health, wanted), health, old)
+
+
+def _with_groups(told: Situation, health: Health, groups: Mapping[int, GroupHealth]) -> Situation:
+    """Add which of the `groups` that should run have a leader, are only stopped, or may be lost."""
     down = frozenset(gid for gid, group in groups.items() if group.is_down)
-    dead = {gid for gid in down if any(row["state"] == "dead" for row in groups[gid].rows)}
-    addresses = health.routing.addresses if health.routing else {}
-    seen_whole = [group for gid, group in groups.items() if len(addresses.get(gid, ())) <= len(group.members)]
-    blocking = frozenset(name for group in seen_whole for name in group.blocking)
-    returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
-    empty = [row for row in health.rows if row["state"] == "empty"]
-    returned |= {row["address"]: row["name"] for row in (*answering, *empty) if row["gid"] in given_up}
-    have_run = any(row["commit"] and row["incarnation"] in told.unstarted for row in answering)
+    with_dead_peers = {gid for gid in down if _has_dead_peer(groups[gid])}
+    # `shardkv up` can start a local group again, unless the directory too shows it without a majority.
+    maybe_lost = told.down & down if told.local else down
+    blocking = _blocking_voters(health, groups)
     return replace(
         told,
-        has_a_past=told.has_a_past or (bool(claim) and not told.local),
         groups=frozenset(groups),
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
-        stopped=frozenset(dead - told.down - told.retired - told.left_out),
-        down=(told.down & down if told.local else down) | set(map(gid_in, blocking)),
+        stopped=frozenset(with_dead_peers - told.down - told.retired - told.left_out),
+        down=maybe_lost | set(map(gid_in, blocking)),
         blocking=blocking,
         controllers={row["name"]: row["address"] for row in groups[0].members},
+    )
+
+
+def _has_dead_peer(group: GroupHealth) -> bool:
+    return any(row["state"] == "dead" for row in group.rows)
+
+
+def _blocking_voters(health: Health, groups: Mapping[int, GroupHealth]) -> frozenset[str]:
+    """Name the recovering voters of groups whose other voters are no majority."""
+    addresses = health.routing.addresses if health.routing else {}
+    # If the controllers know more members than were seen, those may still make a majority.
+    seen_whole = [group for gid, group in groups.items() if len(addresses.get(gid, ())) <= len(group.members)]
+    return frozenset(name for group in seen_whole for name in group.blocking)
+
+
+def _serves_a_shard(status: PeerStatus) -> bool:
+    return any(shard[1] == "serving" for shard in status["shards"])
+
+
+def _with_peers(told: Situation, health: Health, old: Mapping[str, PeerStatus]) -> Situation:
+    """Add which peers run, which wait without a disk, and which answer though they were given up."""
+    answering = running(row for group in health.groups.values() for row in group.rows)
+    empty = [row for row in health.rows if row["state"] == "empty"]
+    serving_groups = {row["gid"] for row in answering if row["gid"] and _serves_a_shard(row)}
+    given_up = told.retired
+    if told.num:  # a later rebuild forgets that a group was given up, but its peers still claim shards
+        given_up = given_up | (serving_groups - told.members)
+    returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
+    returned |= {row["address"]: row["name"] for row in (*answering, *empty) if row["gid"] in given_up}
+    controllers_have_run = any(row["commit"] and row["incarnation"] in told.unstarted for row in answering)
+    return replace(
+        told,
+        has_a_past=told.has_a_past or (bool(serving_groups) and not told.local),
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),
         rescuing=frozenset(row["name"] for row in health.rows if row["state"] == "rescuing"),
         returned=returned,
-        unstarted=() if have_run else told.unstarted,
+        unstarted=() if controllers_have_run else told.unstarted,
     )

@@ -118,21 +118,38 @@ def unfinished(now: Situation) -> list[Step]:
         text = f"{_named(now.stopped)}: most peers do not run{now.foreign or '. Start them'}"
         steps.append(Step("stopped", text, [command("shardkv up --detach", dir=now.folder)], is_due=False))
     steps += _without_disks(now)
-    if 0 in now.down:
-        return [*steps, _first_start(now) or _renewal(now)]
-    is_empty = now.num == 0 and not now.members
-    if (is_empty and (now.due or now.has_a_past)) or now.leading & now.members & (now.left_out - now.retired):
-        return [*steps, _rebuild(now)]
-    if lost := now.members & (now.left_out | now.retired | now.down):
-        return [*steps, _recovery(now, lost)]
-    if len(levels := sorted(set(now.levels.values()))) > 1:
-        at = (f"{_named([gid for gid in now.levels if now.levels[gid] == level])} at level {level}" for level in levels)
-        text = f"an upgrade was interrupted, or still runs ({', '.join(at)}). When all peers run, finish it"
-        steps.append(Step("upgrade", text, [command("shardkv upgrade", dir=now.folder)], is_due=False))
-    elif now.nameless:
-        text = f"{_named(now.nameless)}: no identity yet. If that stays, see that the peers with its shards run, then"
-        steps.append(Step("identity", text, [command("shardkv upgrade", dir=now.folder)], is_due=False))
+    if (procedure := _next_repair(now) or _upgrade(now)) is not None:
+        steps.append(procedure)
     return steps
+
+
+def _next_repair(now: Situation) -> Step | None:
+    """Return the first repair that is needed. A rebuild needs controllers, and a recovery needs a configuration."""
+    if 0 in now.down:
+        return _first_start(now) or _renewal(now)
+    is_empty = now.num == 0 and not now.members
+    has_lost_configuration = is_empty and (now.due or now.has_a_past)  # a new cluster is empty, too
+    came_back = now.leading & now.members & (now.left_out - now.retired)
+    if has_lost_configuration or came_back:
+        return _rebuild(now)
+    if lost := now.members & (now.left_out | now.retired | now.down):
+        return _recovery(now, lost)
+    return None
+
+
+def _upgrade(now: Situation) -> Step | None:
+    """Advise `shardkv upgrade` if the groups differ in their feature levels, or some have no identity."""
+    gids_by_level: dict[int, list[int]] = {}
+    for gid, level in now.levels.items():
+        gids_by_level.setdefault(level, []).append(gid)
+    if len(gids_by_level) > 1:
+        levels = ", ".join(f"{_named(gids)} at level {level}" for level, gids in sorted(gids_by_level.items()))
+        text = f"an upgrade was interrupted, or still runs ({levels}). When all peers run, finish it"
+        return Step("upgrade", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
+    if now.nameless:
+        text = f"{_named(now.nameless)}: no identity yet. If that stays, see that the peers with its shards run, then"
+        return Step("identity", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
+    return None
 
 
 def _without_disks(now: Situation) -> Iterator[Step]:
@@ -222,39 +239,54 @@ def _rebuild(now: Situation) -> Step:
 
 
 def _recovery(now: Situation, lost: frozenset[int]) -> Step:
-    waiting = lost & (now.left_out | now.retired)
-    texts = [f"the shards of {_named(waiting)} wait for a recovery"] * bool(waiting)
-    texts += [f"The {one.text} was interrupted, or still runs" for one in now.recoveries]
-    cancels = [command("shardkv ctrl cancel", one.id, dir=now.folder) for one in now.recoveries]
-    if len(now.recoveries) == 1 and lost <= set((begun := now.recoveries[0]).lost):
+    """Advise how to finish or begin the recovery of the `lost` groups."""
+    waiting = lost & (now.left_out | now.retired)  # the others are only down, and nobody has given them up yet
+    texts = [f"the shards of {_named(waiting)} wait for a recovery"] if waiting else []
+    texts += [f"The {recovery.text} was interrupted, or still runs" for recovery in now.recoveries]
+    cancels = [command("shardkv ctrl cancel", recovery.id, dir=now.folder) for recovery in now.recoveries]
+    # A begun recovery goes on only with the same request. Unless that covers all lost groups, it must be cancelled.
+    if len(now.recoveries) == 1 and lost <= set(now.recoveries[0].lost):
+        begun = now.recoveries[0]
         texts.append(f"To use other copies or targets, first run `{cancels[0]}`. Otherwise finish it")
         copies = ["SAME_COPY"] * begun.copies
         again = command(
             "shardkv recover", *begun.lost, from_=copies, empty=begun.empty, to=list(begun.targets), dir=now.folder
         )
         return Step("recover", ". ".join(texts), [*_stops(now, lost), again])
+
     blocked = {gid: why for gid in sorted(lost - waiting) if (why := _blocked(now, gid))}
     texts += blocked.values()
     if unsure := lost - waiting - set(blocked):
         texts.append(f"{_named(unsure)}: no majority. If the peers can start from their own disks, start them")
-    survivors = _peers_of(lost, {*now.running, *now.on_disk})
-    sources: list[Word] = [now.on_disk.get(name) or (now.folder or Path()) / name for name in survivors]
-    if elsewhere := [name for name in survivors if name not in now.on_disk]:
-        what = "the directory" + " (--data)" * bool(now.empty)
-        texts.append(f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended")
-    if lost - {gid_in(name) for name in survivors}:
-        sources.append("SURVIVOR_OR_BACKUP")
-    commands, target = [*_stops(now, lost), *cancels], None
+    sources, about_sources = _recovery_sources(now, lost)
+    texts += about_sources
     texts.append("If most are lost for good, recover the shards" if unsure else "Recover the shards")
-    if not now.members - lost:
-        target, more = _target(now)
-        commands += more
-        how = "--found group" if now.empty else "shardkv serve --new"
+
+    commands = [*_stops(now, lost), *cancels]
+    target = None
+    if not now.members - lost:  # no member is left to take the shards
+        target, add_target = _target(now)
+        commands += add_target
         if not now.local and target not in now.leading:
-            when = "Between `group add` and `recover`" if more else "Before `recover`"
+            how = "--found group" if now.empty else "shardkv serve --new"
+            when = "Between `group add` and `recover`" if add_target else "Before `recover`"
             texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
     commands.append(command("shardkv recover", *sorted(lost), from_=sources, to=target, dir=now.folder))
     return Step("recover", ". ".join(texts), commands, is_due=bool(waiting))
+
+
+def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word], list[str]]:
+    """Return the values of `recover --from`, and a sentence if some must first be copied from other machines."""
+    survivors = _peers_of(lost, {*now.running, *now.on_disk})
+    sources: list[Word] = [now.on_disk.get(name) or (now.folder or Path()) / name for name in survivors]
+    without_survivor = lost - {gid_in(name) for name in survivors}
+    if without_survivor:
+        sources.append("SURVIVOR_OR_BACKUP")
+    elsewhere = [name for name in survivors if name not in now.on_disk]
+    if not elsewhere:
+        return sources, []
+    what = "the directory (--data)" if now.empty else "the directory"  # such peers have options, not settings files
+    return sources, [f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended"]
 
 
 def _blocked(now: Situation, gid: int) -> str:
