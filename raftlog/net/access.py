@@ -74,7 +74,7 @@ class Token:
 
     @classmethod
     def parse(cls, text: str) -> Token:
-        """The inverse of `text`. Raises `ValueError`, whose message does not contain the text."""
+        """Parse the form that `text` has. Raises `ValueError`, whose message does not contain the text."""
         word, colon, digits = text.lstrip("\ufeff").strip().rpartition(":")  # `$(cat FILE)` keeps a byte order mark
         try:
             secret = bytes.fromhex(digits)
@@ -87,12 +87,12 @@ class Token:
 
 
 def without_tokens(text: str) -> str:
-    """For an error that repeats what it was given. Call it before the text is shortened."""
+    """Hide what looks like a token, for an error that repeats its input. Call it before the text is shortened."""
     return LIKE_A_TOKEN.sub(HIDDEN, text)
 
 
 def token_id(verifier: bytes) -> bytes:
-    """The id by which a caller names its token. It need not be secret."""
+    """Return the id by which a caller names its token. It need not be secret."""
     return sha256(b"id" + verifier).digest()[:8]
 
 
@@ -110,12 +110,12 @@ class Access:
         self._known = {token_id(verifier): (verifier, role) for verifier, role in {**granted, **self._own}.items()}
 
     def find(self, token: bytes) -> tuple[bytes, Role] | None:
-        """The verifier and the role of the token with this id."""
+        """Return the verifier and the role of the token with this id."""
         return self._known.get(token)
 
 
 def transcript(hello: bytes, certificate: bytes) -> bytes:
-    """What both proofs cover: the caller's handshake, and the hash of the server's certificate (b"" without one).
+    """Return what both proofs cover: the caller's handshake, and the hash of the server's certificate (b"" without one).
     Both parts have a fixed length. Otherwise an attacker could pass off a piece of one as a piece of the other."""
     return sha256(hello).digest() + sha256(certificate).digest()
 
@@ -125,17 +125,17 @@ def _proof(verifier: bytes, side: bytes, said: bytes, nonce: bytes) -> bytes:
 
 
 def server_proof(verifier: bytes, said: bytes, nonce: bytes) -> bytes:
-    """The server's proof that it knows the token. `said` is the `transcript`."""
+    """Compute the server's proof that it knows the token. `said` is the `transcript`."""
     return _proof(verifier, b"server", said, nonce)
 
 
 def caller_proof(token: Token, said: bytes, nonce: bytes) -> bytes:
-    """The caller's proof that it has the token."""
+    """Compute the caller's proof that it has the token."""
     return _xor(token.secret, _proof(token.verifier, b"caller", said, nonce))
 
 
 def is_proven(verifier: bytes, said: bytes, nonce: bytes, proof: bytes) -> bool:
-    """Whether the caller has the token."""
+    """Return whether `proof` shows that the caller has the token."""
     if len(proof) != TOKEN_BYTES:
         return False
     secret = _xor(proof, _proof(verifier, b"caller", said, nonce))

@@ -32,14 +32,14 @@ def parse_address(text: str) -> Address:
 
 
 def address_text(address: Address) -> str:
-    """The inverse of `parse_address`."""
+    """Write an address as `parse_address` reads it."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def address_list(given: object) -> tuple[str, ...]:
-    """The addresses that somebody has typed: a text with commas between them, or a list of such texts. Spaces around an
-    address and a comma at the end do not count. Raises `ValueError`, also if there is none."""
+    """Parse the addresses that somebody has typed: a text with commas between them, or a list of such texts. Spaces around
+    an address and a comma at the end do not count. Raises `ValueError`, also if there is none."""
     texts = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]
     found: list[str] = []
     for text in texts:
@@ -52,7 +52,7 @@ def address_list(given: object) -> tuple[str, ...]:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` can be reached only from this machine. False for all names except localhost."""
+    """Return whether `host` can be reached only from this machine. False for all names except localhost."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

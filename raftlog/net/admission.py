@@ -42,7 +42,7 @@ class Admission:
             spare.close_spare()
 
     def refusing(self) -> str:
-        """Why a client that was refused would be refused again now; "" if none would."""
+        """Say why a client that was refused would be refused again now; "" if none would."""
         for token, caller in list(self._refused.items()):
             reason, rivals = self._limit_reached(*caller)
             if reason and _spare(rivals) is None:
@@ -51,7 +51,7 @@ class Admission:
         return ""
 
     def _limit_reached(self, hello: Hello, role: Role) -> tuple[str, list[ClientConnection]]:
-        """The limit that leaves no place for this caller, or "", and the connections that count for it."""
+        """Return the limit that leaves no place for this caller, or "", and the connections that count for it."""
         limits = self._limits
         places = limits.clients_max
         clients = [client for client in self._counts.open if not client.closed]
@@ -72,7 +72,7 @@ class Admission:
 
 
 def _spare(connections: list[ClientConnection]) -> ClientConnection | None:
-    """The spare connection that has been idle for the longest time."""
+    """Return the spare connection that has been idle for the longest time."""
     counts = Counter(_client_of(one.hello) for one in connections if one.hello.client)
     idle = (one for one in connections if counts[_client_of(one.hello)] > 1 and one.is_idle)
     return min(idle, key=lambda one: one.heard_at, default=None)

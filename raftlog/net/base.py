@@ -1,4 +1,4 @@
-"""What peers and clients need of a network. `tcp_client` and `tcp_server` implement it with TCP, `sim` in
+"""What peers and clients need of a network. `tcp_client` and `tcp_server` implement it with TCP, `SimNetwork` in
 simulations, and both pass the same tests.
 
 Peers send each other messages, which may be lost (`Transport`). Clients make calls and get replies, many at a time on
@@ -56,7 +56,7 @@ class TurnedAway(CallFailed):
 
 
 def was_turned_away(error: BaseException | None) -> bool:
-    """Whether this error, or one of its causes, is a `TurnedAway`."""
+    """Return whether this error, or one of its causes, is a `TurnedAway`."""
     return error is not None and (isinstance(error, TurnedAway) or was_turned_away(error.__cause__))
 
 
@@ -103,33 +103,34 @@ class Request(Protocol):
 
     @property
     def gone(self) -> bool:
-        """The connection is closed: nobody can get the reply any more."""
+        """Whether the connection is closed, so that nobody can get the reply any more."""
         ...
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """Whether the caller has so many replies to read first that there is no room for another long one. Then `again` is
-        called once there is, or once it is gone: what is to be replied should be read from the store only then."""
+        """Return whether the caller has so many unread replies that there is no room for another long one.
+
+        If so, `again` is called once there is room, or the caller is gone. Read the reply's data from the store only
+        then."""
         ...
 
     def rest(self, *, resting: bool) -> None:
-        """The request begins to wait for something that may take long, or has waited. Meanwhile it does not count against
-        the limits of its caller."""
+        """Mark the beginning or the end of a long wait, in which the request does not count against its caller's limits."""
         ...
 
     def reply(self, body: Any) -> None:
-        """`body` is any CBOR-encodable value. After the connection is gone it is dropped silently."""
+        """Send `body`, which is any CBOR-encodable value. After the connection is gone it is dropped silently."""
         ...
 
 
 RequestSink = Callable[[Sequence[Request]], None]
-"""Receives a batch of requests from one connection. It must not block."""
+"""A receiver of batches of requests from one connection. It must not block."""
 
 EnvelopeSink = Callable[[Sequence[Envelope]], None]
-"""Receives a batch of messages from one peer, in order. It must not block."""
+"""A receiver of batches of messages from one peer, in order. It must not block."""
 
 
 class Transport(Protocol):
-    """Sends messages to the other peers of a group. They may be lost or reordered. Never blocks."""
+    """A sender of messages to the other peers of a group. They may be lost or reordered. Never blocks."""
 
     requests_sent: int
     """How many requests (`messages.Request`, a frame with n counts n) were handed to the network so far."""
@@ -147,7 +148,7 @@ class Transport(Protocol):
 
 
 class RpcClient(Protocol):
-    """Calls servers by their address: "host:port", or a name in simulations.
+    """A client that calls servers by their address: "host:port", or a name in simulations.
 
     A client that has connections also has `is_moving` and `peers_lost`, as `TcpRpcClient`.
     """
@@ -164,10 +165,10 @@ class RpcClient(Protocol):
         timeout_s: float = DEFAULT_CALL_TIMEOUT_S,
         keep: bool = False,
     ) -> Any:
-        """The reply's body. `gid` is the group that is meant; without it a server answers only calls about itself. Raises
-        `CallFailed`, and `WrongServer` if another cluster's or group's server is there. Cancellable at any time; the request
-        may then still take effect. With `keep` a time-out raises `StillOut`. The time-out is for silence: it begins again
-        while bytes move for which the call may be waiting."""
+        """Send a request, and return its reply's body. `gid` is the group that is meant; without it a server answers only
+        calls about itself. Raises `CallFailed`, and `WrongServer` if another cluster's or group's server is there.
+        Cancellable at any time; the request may then still take effect. With `keep` a time-out raises `StillOut`. The
+        time-out is for silence: it begins again while bytes move for which the call may be waiting."""
         ...
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:

@@ -30,13 +30,13 @@ ABANDONED_S = 50e-6
 """For each request that a client leaves behind, new clients of its token wait this long. Such requests count for no limit,
 and the peer needs time to drop them."""
 LARGE_BYTES = 64 << 10
-"""A client with more bytes than this in unanswered requests is told that the server is working on them ..."""
+"""A client with this many bytes in unanswered requests is told that the server is working on them."""
 PILED_BYTES = 512 << 10
 """Replies to writes cannot be postponed. A client that is behind with reading may always get this many bytes of them."""
 
 
 class PortCounts:
-    """Counts what happened at a port, for its operator, and keeps the sums over all clients."""
+    """The counts of what happened at a port, for its operator, and the sums over all its clients."""
 
     def __init__(self) -> None:
         self.refused = 0
@@ -50,7 +50,7 @@ class PortCounts:
         self.open: dict[ClientConnection, None] = {}
 
     def unread_bytes(self) -> int:
-        """How many bytes of replies the clients have not read."""
+        """Count the bytes of replies that the clients have not read."""
         return sum(client.outbox.size_bytes for client in self.open)
 
     def flush(self) -> None:
@@ -85,11 +85,11 @@ class Quota:
         self._queue = trio.Lock()
 
     def spend(self, seconds: float) -> None:
-        """The server has just worked for this token for so long."""
+        """Charge this token for the time that the server has just worked for it."""
         self._even_at = max(self._even_at, trio.current_time() - seconds) + 2 * seconds
 
     def pause(self, seconds: float) -> None:
-        """The token's next turn comes after this time at the earliest."""
+        """Delay the token's next turn until at least `seconds` from now."""
         self._even_at = max(self._even_at, trio.current_time() + seconds)
 
     def _is_ahead(self) -> bool:
@@ -139,7 +139,7 @@ class ClientConnection:
         self.arrivals = Arrivals() if hello.signs else None
         """None if it has not asked for signs of life."""
         self.queued = False
-        """It has sent something that waits for its token's turn."""
+        """Whether the client has sent something that waits for its token's turn."""
         self.is_sending = False
         """A request has begun to arrive, and is not counted in `outstanding` yet."""
         self.heard_at = trio.current_time()
@@ -195,7 +195,7 @@ class ClientConnection:
         return True
 
     def _token_keeps_too_much(self) -> bool:
-        """Whether all clients together have too many unread bytes, and this client's token has the most."""
+        """Return whether all clients together have too many unread bytes, and this client's token has the most."""
         by_token: Counter[bytes] = Counter()
         for client in self._counts.open:
             by_token[client.token] += 0 if client.closed else client.outbox.size_bytes

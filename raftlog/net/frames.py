@@ -96,7 +96,7 @@ class Answer(IntEnum):
     REFUSED = 1
     """The server does not accept this caller now. The reason says why."""
     WRONG_SERVER = 2
-    """This is a server of another cluster or group, or another peer: the caller has an old address."""
+    """The server belongs to another cluster or group, or is another peer: the caller has an old address."""
     WRONG_PROTOCOL = 3
     PROVE = 4
     """The caller must prove its token."""
@@ -135,7 +135,7 @@ class Hello:
     """Random bytes that all connections of one client have, if it may make several (`admission`)."""
 
     def encode(self) -> bytes:
-        """As a frame."""
+        """Encode the handshake as a frame."""
         who = [self.cluster, self.gid, self.sender, self.incarnation, self.to]
         row = [MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]
         address = self.address if len(self.address.encode()) <= MAX_ADDRESS_BYTES else ""
@@ -150,7 +150,7 @@ class Hello:
 
 
 def decode_hello(body: bytes) -> Hello:
-    """Raises `FrameError`, `WrongProtocol` if only the version is not ours."""
+    """Decode a caller's handshake. Raises `FrameError`, or `WrongProtocol` if only the version is not ours."""
     row = _handshake(body)
     protocol = common_version(row[1] if row[1:] else None)
     kind, cluster, gid, sender, incarnation, to, token, nonce = _fields(row, 10)
@@ -178,7 +178,7 @@ def _is_true(row: list[Any], place: int) -> bool:
 
 
 def common_version(offered: Any, own: tuple[int, int] = PROTOCOLS) -> int:
-    """The highest version that both sides support. Raises `WrongProtocol` if there is none."""
+    """Return the highest version that both sides support. Raises `WrongProtocol` if there is none."""
     match offered:
         case [int(lowest), int(highest)] if max(lowest, own[0]) <= min(highest, own[1]):
             return min(highest, own[1])
@@ -199,7 +199,7 @@ class Welcome:
     """The caller has asked for signs of life, and will get them."""
 
     def encode(self, protocol: int = PROTOCOLS[1]) -> bytes:
-        """As a frame. `protocol` is the version that was chosen."""
+        """Encode the answer as a frame. `protocol` is the version that was chosen."""
         version = 0 if self.answer is Answer.WRONG_PROTOCOL else protocol
         row = [MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]
         if self.signs:
@@ -208,11 +208,11 @@ class Welcome:
 
 
 _FIRST_RELEASE_FIELDS = 4
-"""Of the answer to a handshake."""
+"""The number of fields in the first release's answer to a handshake."""
 
 
 def decode_welcome(body: bytes) -> Welcome:
-    """Raises `FrameError`."""
+    """Decode a server's answer to a handshake. Raises `FrameError`."""
     row = _handshake(body)
     if len(row) == _FIRST_RELEASE_FIELDS:
         raise FrameError("the peer runs the first release: stop its cluster, and run `shardkv upgrade --dir DIR` there")
@@ -245,21 +245,21 @@ def _handshake(body: bytes) -> list[Any]:
 
 
 def _fields(row: list[Any], length: int) -> list[Any]:
-    """The fields after the version, as far as this program knows them."""
+    """Return the fields after the version, as far as this program knows them."""
     if len(row) < length:
         raise FrameError(f"a handshake of {len(row)} fields, not {length}")
     return row[2:length]
 
 
 def frame(body: bytes) -> bytes:
-    """The body with its length in front."""
+    """Return the body with its length in front."""
     if len(body) > MAX_FRAME_BYTES:
         raise FrameError(f"a frame of {len(body)} bytes; at most {MAX_FRAME_BYTES}")
     return len(body).to_bytes(4, "big") + body
 
 
 class Deframer:
-    """Splits a stream into frames. It keeps at most one incomplete frame, and never more than its limit."""
+    """A buffer that splits a stream into frames. It keeps at most one incomplete frame, and never more than its limit."""
 
     def __init__(self, limit_bytes: int = MAX_FRAME_BYTES) -> None:
         self.limit_bytes = limit_bytes
@@ -282,7 +282,7 @@ class Deframer:
         return self._wanted - len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The bodies of the frames that `data` completes. Raises `FrameError` if a frame is too long."""
+        """Return the bodies of the frames that `data` completes. Raises `FrameError` if a frame is too long."""
         buffer = self._buffer
         bodies: list[bytes] = []
         if buffer:
@@ -314,14 +314,14 @@ class Deframer:
 
 
 def encode_message_bytes(message: Message) -> bytes:
-    """One encoded message. The same bytes can be sent to several peers."""
+    """Encode one message. The same bytes can be sent to several peers."""
     return dumps(encode_message(message))
 
 
 def encode_batch(
     encoded: Sequence[bytes], limits: FrameLimits = PROTOCOL_LIMITS, most_bytes: int = BATCH_BYTES
 ) -> list[bytes]:
-    """Frames that hold these encoded messages, requests or replies, in order. Each is at most `limits.item_bytes`."""
+    """Return frames that hold these encoded messages, requests or replies, in order. Each is at most `limits.item_bytes`."""
     if limits is not PROTOCOL_LIMITS:
         most_bytes = min(most_bytes, limits.item_bytes)
     frames = []
@@ -358,7 +358,7 @@ def _check_count(items: int, most: int = BATCH_ITEMS) -> None:
 
 
 def decode_messages(body: bytes) -> list[Message]:
-    """The messages of a frame. Raises `CodecError`."""
+    """Decode the messages of a frame. Raises `CodecError`."""
     messages = [decode_message(item) for item in _items(body)]
     for message in messages:
         if message.term > MAX_TERM:
@@ -370,13 +370,13 @@ def decode_messages(body: bytes) -> list[Message]:
 
 
 def encode_request(call: int, method: int, args: list[Any]) -> bytes:
-    """One request. Raises `CodecError` for what CBOR can't hold or a frame can't."""
+    """Encode one request. Raises `CodecError` for what CBOR can't hold or a frame can't."""
     return _checked([call, method, args])
 
 
 def encode_reply(call: int, body: Any) -> bytes:
-    """One reply to a request of `decode_requests`. Raises `CodecError`. Those to a write and to a GET take a third of the
-    usual time."""
+    """Encode one reply to a request of `decode_requests`. Raises `CodecError`. Those to a write and to a GET take a third
+    of the usual time."""
     if type(body) is bytes:
         return _fitting(b"".join((b"\x82", head(0, call), head(2, len(body)), body)))
     if type(body) is list and [*map(type, body)] == [int, bytes, int]:
@@ -430,7 +430,7 @@ def in_parts(
 
 
 def decode_requests(body: bytes) -> list[tuple[int, int, list[Any]]]:
-    """(call id, method, args) of each request of a frame. Raises `CodecError`."""
+    """Return (call id, method, args) of each request of a frame. Raises `CodecError`."""
     found = []
     for item in _items(body):
         call, method, args = array(item, 3)
@@ -441,7 +441,7 @@ def decode_requests(body: bytes) -> list[tuple[int, int, list[Any]]]:
 
 
 def decode_replies(body: bytes) -> list[tuple[int, Any]]:
-    """(call id, body) of each reply of a frame. Raises `CodecError`."""
+    """Return (call id, body) of each reply of a frame. Raises `CodecError`."""
     found = []
     for item in _items(body):
         call, reply = array(item, 2)

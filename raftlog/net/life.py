@@ -30,7 +30,7 @@ SILENT = f"no sign of life for {SILENT_ROUNDS * SIGN_S:g} s"
 
 
 class Arrivals:
-    """Tells a server when the bytes of one connection are worth a `MOVING`."""
+    """A timer that tells a server when the bytes of one connection are worth a `MOVING`."""
 
     __slots__ = ("_due",)
 
@@ -38,7 +38,7 @@ class Arrivals:
         self._due = inf
 
     def are_slow(self, now: float, in_a_frame: bool) -> bool:
-        """Bytes have arrived. `in_a_frame`: they end in the middle of one."""
+        """Note that bytes have arrived, and return whether a `MOVING` is due. `in_a_frame` says that they end inside one."""
         if not in_a_frame:
             self._due = inf
             return False
@@ -49,8 +49,8 @@ class Arrivals:
 
 
 class Silence:
-    """Finds out that a server has stopped giving signs. Call `asked.set()` when something is sent, and set `heard`, from any
-    thread, when something arrives. Neither reads a clock, and an idle connection has no timer."""
+    """A detector of a server that has stopped giving signs. Call `asked.set()` when something is sent, and set `heard`,
+    from any thread, when something arrives. Neither reads a clock, and an idle connection has no timer."""
 
     __slots__ = ("asked", "heard")
 

@@ -16,7 +16,7 @@ import trio
 from shardkv.raftlog.net.tcp_link import CONNECT_S
 
 STRANGER = b""
-"""Stands for all tokens that the server does not know."""
+"""The stand-in for all tokens that the server does not know."""
 TLS_GAP_S = 0.01
 """The time between two TLS handshakes in the name of one token. It must be well above what such a connection costs:
 4 ms on a slow machine. Otherwise a flood is never refused, and peers wait behind it to be accepted."""
@@ -71,14 +71,14 @@ class Newcomer:
         self._queue.members[self] = None
 
     def set_token(self, token: bytes) -> None:
-        """It has named a token that the server knows, or `STRANGER`."""
+        """Move the connection to the queue of the token that it has named: a known one, or `STRANGER`."""
         if self in self._queue.members:
             self.leave()
             self._queue = self._queues[token]
             self._queue.members[self] = None
 
     def leave(self) -> None:
-        """It has proved its token, or is closed."""
+        """Stop counting the connection, because it has proved its token or is closed."""
         self._queue.members.pop(self, None)
 
     async def wait_for_tls(self, token: bytes) -> trio.Semaphore | None:

@@ -45,8 +45,8 @@ class Resolver:
         self._names: dict[str, _Name] = {}
 
     async def resolve(self, host: str) -> Sequence[str]:
-        """The IP addresses of a host. If no lookup has ever found one, raises `ConnectionError` if there is no such host,
-        and `TimeoutError` if the name servers give no answer."""
+        """Return the IP addresses of a host. If no lookup has ever found one, raises `ConnectionError` if there is no such
+        host, and `TimeoutError` if the name servers give no answer."""
         with suppress(OSError, ValueError):
             socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
             return (host,)
@@ -63,11 +63,11 @@ class Resolver:
         return name.ips
 
     def has_failed(self, host: str) -> bool:
-        """Whether the last lookup of this name has failed."""
+        """Return whether the last lookup of this name has failed."""
         return host in self._names and bool(self._names[host].failure)
 
     def note_on(self, host: str) -> str:
-        """What to append to an error if the host's address may be outdated; otherwise ""."""
+        """Return what to append to an error if the host's address may be outdated; otherwise ""."""
         name = self._names.get(host)
         if name is None or not name.ips or (not name.failure and name.done is None):
             return ""

@@ -34,7 +34,7 @@ STRANGER_BYTES = 8 << 10
 
 
 async def _proves(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:
-    """Whether the caller proves the token with this verifier, see `access`."""
+    """Challenge the caller, and return whether it proves the token with this verifier, see `access`."""
     nonce = os.urandom(NONCE_BYTES)
     said = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
     challenge = Welcome(Answer.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
@@ -44,7 +44,7 @@ async def _proves(stream: Stream, deframer: Deframer, hello: bytes, verifier: by
 
 
 async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
-    """The next frame of a handshake, or None if the caller closes the connection. The caller must wait for the answer
+    """Return the next frame of a handshake, or None if the caller closes the connection. The caller must wait for the answer
     before it sends more."""
     while data := await stream.receive_some(MAX_HANDSHAKE_BYTES):
         if len(data) > 4 + MAX_HANDSHAKE_BYTES or len(bodies := deframer.feed(bytes(data))) > 1:
@@ -69,7 +69,7 @@ class Handshake:
     answer: Callable[[Hello, Role], tuple[Answer, str]]
 
     async def encrypted(self, raw: trio.SocketStream, newcomer: Newcomer) -> Stream:
-        """The connection, encrypted if the caller wants that. Its first byte says so."""
+        """Return the connection, encrypted if the caller wants that. Its first byte says so."""
         first_bytes = await raw.socket.recv(NAME_WITHIN_BYTES, MSG_PEEK)
         if first_bytes.startswith(FIRST_BYTE):
             return await self._begin_tls(raw, newcomer, named_token(first_bytes))

@@ -79,5 +79,5 @@ class ServerLimits:
                 raise ValueError(f"{name} must be {least}..{most}{why}, not {getattr(self, name)}")
 
     def frames_of(self, role: Role) -> FrameLimits:
-        """The limits for the frames of a caller."""
+        """Return the limits for the frames of a caller."""
         return PROTOCOL_LIMITS if role is Role.PEER else FrameLimits(self.frame_bytes_max, self.frame_requests_max)

@@ -139,8 +139,8 @@ class TcpTransport:
         self._nursery: trio.Nursery | None = None
 
     def use_port(self, port: TcpServer) -> None:
-        """This is where the same peer listens. What arrives there slowly goes to `on_moving`. Its clients are told while
-        messages leave slowly, because their writes and reads wait for those."""
+        """Connect the transport to this peer's own port. What arrives there slowly goes to `on_moving`. Its clients are
+        told while messages leave slowly, because their writes and reads wait for those."""
         port.on_moving = lambda peer: self.on_moving(peer)
         self._tell_clients = partial(port.say_at_work, MOVING)
 
@@ -174,7 +174,7 @@ class TcpTransport:
         return next((link.refusal for link in self._links.values() if link.refusal), "")
 
     def reaches(self, peer: int) -> bool:
-        """Whether there is a connection to this peer."""
+        """Return whether there is a connection to this peer."""
         return peer in self._links and self._links[peer].connected
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
@@ -202,7 +202,7 @@ class TcpTransport:
             link.silence.asked.set()
 
     def _holds_back(self, link: _Link, data: bytes) -> bool:
-        """Whether a test's fault of the link drops this message, or delays it."""
+        """Drop or delay the message if a test's fault of the link says so. Return whether it does."""
         delay_s = link_delay_s(link.address)
         if not (delay_s or link.delayed):
             return False
@@ -311,7 +311,7 @@ SMALL_BYTES = 4 << 10
 BULK_BYTES = 64 << 10
 """After a longer frame has arrived, the other calls have more time: their replies were behind it."""
 PACKET_BYTES = 1 << 10
-"""They also have while a longer frame is incomplete."""
+"""Calls also have more time while a longer frame is incomplete."""
 MOVING_S = 0.5
 """For so long after that, or after the server has said that it is at work, no call is late."""
 UNSEEN_BYTES_PER_S = 2 << 20
@@ -388,7 +388,7 @@ class _Connection:
         self.waits_for_dns = False
         """Timeouts begin after the lookup. This is for questions about one peer, which no other peer can answer."""
         self.forked = False
-        """This process was forked after the connection was made."""
+        """Whether this process was forked after the connection was made."""
         self.stream: Stream | None = None
         self.local_address: object = None
         """The address of this end of the stream, by which a forked process recognizes the socket."""
@@ -398,7 +398,7 @@ class _Connection:
         self.scope = trio.CancelScope()
 
     def let_go(self) -> None:
-        """In a forked process: stop using the socket, which belongs to the parent."""
+        """Stop using the socket in a forked process, since it belongs to the parent."""
         self.forked = True
         if self.stream is not None:
             disown(self.stream.socket, [self.local_address])
@@ -409,7 +409,7 @@ class _Connection:
         self.wake.set()
 
     def take(self, now: float) -> list[bytes]:
-        """The requests that may be sent now. Their time-outs start."""
+        """Take the requests that may be sent now from the queue, and start their timeouts."""
         if self.limits is not PROTOCOL_LIMITS:  # `encode_request` has checked only the protocol's limit
             self._fail_too_long()
         taken: dict[int, bytes] = {}
@@ -501,7 +501,7 @@ class _Connection:
         return min((call.deadline for call in self.calls.values()), default=float("inf"))
 
     def heard(self, now: float, *, busy: bool) -> None:
-        """Data arrived. `busy`: it was part of a long reply."""
+        """Note that data has arrived. `busy` says that it was part of a long reply."""
         self._heard, self.silence.heard = now, True
         if busy:
             self._busy = now
@@ -517,7 +517,8 @@ class _Connection:
         self.scope.cancel()
 
     def replies_in(self, data: bytes, now: float) -> list[tuple[int, Any]]:
-        """Data arrived. Returns the number and the body of each reply that it completes. Raises `CodecError`."""
+        """Take data that has arrived. Return the number and the body of each reply that it completes. Raises
+        `CodecError`."""
         bodies = self._deframer.feed(data)
         if len(bodies) == 1:
             self.heard(now, busy=len(bodies[0]) > BULK_BYTES or self._deframer.wanted > PACKET_BYTES)
@@ -551,7 +552,7 @@ def _let_go(clients: WeakSet[TcpRpcClient]) -> None:
 
 
 _clients = ProcessLocal(WeakSet["TcpRpcClient"], _let_go)
-"""Those that have dialled in this process."""
+"""The clients that have dialled in this process."""
 
 _dialling = trio.lowlevel.RunVar["WeakValueDictionary[Address, trio.Semaphore]"]("dialling")
 
@@ -598,7 +599,7 @@ class TcpRpcClient:
         """Ends at the earliest deadline of all calls. A scope for each call would cost more than the call."""
 
     def with_secret(self, secret: bytes) -> TcpRpcClient:
-        """A client that proves another token, and is otherwise like this one. It is open as long as this one."""
+        """Return a client that proves another token, and is otherwise like this one. It is open as long as this one."""
         token = None if self._token is None else replace(self._token, secret=secret, second=b"")
         other = TcpRpcClient(self._cluster, self._routes, token)
         other._nursery, other._resolver = self._nursery, self._resolver
@@ -607,7 +608,7 @@ class TcpRpcClient:
         return other
 
     def let_go(self) -> None:
-        """In a forked process: leave the connections to the parent."""
+        """Leave the connections to the parent. Call it in a forked process."""
         for connection in self._connections.values():
             connection.let_go()
 
@@ -685,7 +686,8 @@ class TcpRpcClient:
         return self._reply(connection, number, call, timeout_s + connection.unseen_s())
 
     def is_moving(self, address: str, gid: int | None) -> bool:
-        """Whether bytes have just moved for which the calls to this server may be waiting. Then they are slow, not lost."""
+        """Return whether bytes have just moved for which the calls to this server may be waiting. Then they are slow, not
+        lost."""
         connection = self._connections.get((address, gid))
         return connection is not None and connection.is_moving(trio.current_time())
 

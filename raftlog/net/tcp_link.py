@@ -1,5 +1,4 @@
-"""What both sides of a TCP connection use: addresses, socket options, the caller's handshake, and the queue of what
-waits to be sent."""
+"""What both sides of a TCP connection use: socket options, the caller's handshake, and the queue of unsent data."""
 
 from __future__ import annotations
 
@@ -72,9 +71,9 @@ def tune(stream: trio.SocketStream, silence_s: float) -> None:
 
 
 async def receive(stream: Stream, missing: int = 0) -> bytes:
-    """As `stream.receive_some`, for a server. Trio tries to read before it waits. But after a message, the next one has
-    seldom come yet, and the vain attempt costs more than the read. If more than `RECEIVE_BYTES` of a frame are `missing`,
-    they may come at once."""
+    """Read as `stream.receive_some` does, but wait first, which suits a server. Trio tries to read before it waits. But
+    after a message, the next one has seldom come yet, and the vain attempt costs more than the read. If more than
+    `RECEIVE_BYTES` of a frame are `missing`, they may come at once."""
     if isinstance(stream, TlsStream):
         return await stream.receive_some(RECEIVE_BYTES)
     handle = stream.socket.fileno()
@@ -91,8 +90,9 @@ async def receive(stream: Stream, missing: int = 0) -> bytes:
 CUT_LOOK_S = 0.02
 
 CUT_RULES: list[Callable[[str, bool], float]] = []
-"""They say by how many seconds the data that this process sends to an address is late, or with True the data that it gets
-from there. `inf` is a cut. Only the peers of a test have one, and each applies it to the connections that it has dialled."""
+"""The faults of a test. They say by how many seconds the data that this process sends to an address is late, or with True
+the data that it gets from there. `inf` is a cut. Only the peers of a test have one, and each applies it to the connections
+that it has dialled."""
 
 
 def link_delay_s(address: Address | str, *, inbound: bool = False) -> float:
@@ -104,7 +104,7 @@ def link_delay_s(address: Address | str, *, inbound: bool = False) -> float:
 
 
 def is_cut(address: Address | str) -> bool:
-    """Whether the link between this process and that address is cut now, in at least one direction."""
+    """Return whether the link between this process and that address is cut now, in at least one direction."""
     return inf in (link_delay_s(address), link_delay_s(address, inbound=True))
 
 
@@ -184,7 +184,7 @@ class Meeting:
         self._said = transcript(self.hello[4:], certificate)
 
     def answer_to(self, welcome: Welcome) -> bytes | None:
-        """The frame with the proof that the server asks for, or None if this was its last answer. Raises
+        """Return the frame with the proof that the server asks for, or None if this was its last answer. Raises
         `HandshakeRefused` if the server does not know the token."""
         if welcome.answer is Answer.PROVE and self._token is not None and len(welcome.nonce) == NONCE_BYTES:
             wanted = server_proof(self._token.verifier, self._said, welcome.nonce)
@@ -265,7 +265,7 @@ class Outbox:
         return data
 
     def _drop(self) -> None:
-        """What was taken out of the queue has been written."""
+        """Stop counting the items that were taken from the queue, now that they are written."""
         items = self._items
         self.size_bytes = sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(items) if items else 0
         self._wrote()
@@ -286,7 +286,7 @@ class Outbox:
 
 
 class Troubles:
-    """Reports problems to the operator, but not too many: see `QUIET_S` and `TROUBLES_MAX`."""
+    """A rate limit on the problems that are reported to the operator: see `QUIET_S` and `TROUBLES_MAX`."""
 
     def __init__(self, tell: Callable[[str], None]) -> None:
         self._tell: Final = tell

@@ -66,11 +66,12 @@ PASS_S = 0.04
 SHARED_BYTES = 16 << 10
 """While other tokens are served too, about this many bytes of requests are handled at a stretch."""
 ITEM_BYTES = 48
-"""The same for a key in a list."""
+"""About how much memory a key in a request's list takes, beside its own bytes."""
 OTHERS_S = 5.0
 """For how long a client counts as one of those who also want to be served."""
 AT_WORK_S = 0.2
-"""... at most this often, whenever a request of that size is answered, or long messages move to a peer."""
+"""The shortest time between two signs that the server is at work. They are sent when a request of `LARGE_BYTES` is
+answered, or long messages move to a peer."""
 UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
 NO_TOKEN = (
     "this cluster wants a token: set SHARDKV_TOKEN. The first token is in the file admin.token in the cluster's directory, "
@@ -241,7 +242,7 @@ class TcpServer:
                     client.say(sign if client.arrivals else WORKING)
 
     def status(self) -> dict[str, Any]:
-        """The key `port` of PEER_STATUS (`shardkv.peer.status`)."""
+        """Return the key `port` of PEER_STATUS (`shardkv.peer.status`)."""
         counts = self.counts
         return {
             "connections": self.connections,
@@ -256,7 +257,7 @@ class TcpServer:
         }
 
     def offered(self, peer: int) -> int | None:
-        """The highest level that a peer of the group offers; None if it is not connected."""
+        """Return the highest level that a peer of the group offers; None if it is not connected."""
         return next((hello.level for hello in reversed(self._peers) if hello.sender == peer), None)
 
     def check_tokens(self) -> None:
@@ -271,8 +272,9 @@ class TcpServer:
                 client.cut("its token was revoked")
 
     def _note_arriving(self, client: ClientConnection, wanted: int, *, another: bool) -> None:
-        """The next request of a client has `wanted` bytes and is still incomplete. `another` says that this is a new
-        one."""
+        """Count a client's incomplete request of `wanted` bytes, and enforce `arriving_s` and `arriving_bytes_max`.
+
+        `another` says that the request before it is complete."""
         if another and self._arriving.pop(client, None) is not None:
             client.limit_time(math.inf)
         if wanted > RECEIVE_BYTES and client not in self._arriving:
@@ -352,7 +354,7 @@ class TcpServer:
             await self._from_client(stream, deframer, who, hello, role, sink)
 
     def _answer(self, hello: Hello, role: Role) -> tuple[Answer, str]:
-        """The answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns nothing
+        """Return the answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns nothing
         about this server."""
         if role is Role.NOBODY:
             return Answer.DENIED, UNKNOWN_TOKEN if hello.token else NO_TOKEN
@@ -525,7 +527,8 @@ class TcpServer:
             await trio.lowlevel.checkpoint()
 
     def _serves_others(self, client: ClientConnection) -> bool:
-        """Whether clients with another token were served a moment ago. Peers do not count."""
+        """Note that this client is served. Return whether clients with another token were served a moment ago. Peers do not
+        count."""
         if client.role is Role.PEER:
             return False
         now = trio.current_time()
@@ -538,7 +541,7 @@ class TcpServer:
     def _decoded(
         self, client: ClientConnection, deframer: Deframer, data: bytes, others: bool
     ) -> Iterator[tuple[list[TcpRequest], bool]]:
-        """The requests in `data`, in batches, and whether there are more. The last batch may be empty. If there are
+        """Yield the requests in `data`, in batches, and whether there are more. The last batch may be empty. If there are
         `others`, a batch takes about a millisecond. Raises `CodecError`."""
         now = client.heard_at = trio.current_time()
         bodies = deframer.feed(data)
@@ -565,7 +568,7 @@ class TcpServer:
 
 
 def _requests_in(part: bytes, client: ClientConnection, now: float) -> list[TcpRequest]:
-    """Raises `CodecError`."""
+    """Decode the requests in a part of a frame. Raises `CodecError`."""
     found = decode_requests(part)
     average = len(part) // max(1, len(found))
     return [TcpRequest(client, number, method, args, _size(args, average), now) for number, method, args in found]
@@ -583,6 +586,6 @@ def _size(args: list[Any], average: int) -> int:
 
 
 def _name(stream: trio.SocketStream) -> str:
-    """The address of the caller, for messages."""
+    """Return the address of the caller, for messages."""
     host, port = stream.socket.getpeername()[:2]
     return address_text((host, port))

@@ -66,14 +66,14 @@ class Guest:
         return min(self.began + self.wait_s, self.until)
 
     def drop(self) -> None:
-        """Nobody wants the reply any more. For any thread."""
+        """Give up the reply. Any thread may call this."""
         if (wire := self.wire) is not None:
             wire.guests.pop(self.number, None)
             if wire.is_held_by(wire.rpc):
                 wire.rpc.soon(wire.wake)
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
-        """In the loop, after the call was sent: go on as `RpcClient.call` does."""
+        """Wait for the reply as `RpcClient.call` does. Call it in the loop, after the request was sent."""
         wire = self.wire
         assert wire is not None
         is_out = wire.guests.pop(self.number, None) is not None
@@ -102,11 +102,11 @@ class Wire:
         self.why = ""
         """Why the connection has ended; "" while it is open."""
         self.is_hung_up = False
-        """The reason is that the peer has closed it."""
+        """Whether it has ended because the peer has closed it."""
         self.rest = bytearray()
         """What the socket has not taken yet. The loop sends it."""
         self.holder: dict[None, object] = {None: rpc}
-        """It is a dictionary because `setdefault` is one step."""
+        """The holder, if any, under the key None. It is a dictionary because `setdefault` is atomic."""
         self._tls = stream if isinstance(stream, TlsStream) else None
         self._is_torn = False
         """Work with the bytes has begun and not ended. If the next one finds that, the last was interrupted."""
@@ -117,11 +117,11 @@ class Wire:
     # --- for any thread ----------------------------------------------------------------------------------------------
 
     def take(self, holder: object) -> bool:
-        """False if somebody else holds it."""
+        """Try to become the holder. Return False if somebody else holds it."""
         return self.holder.setdefault(None, holder) is holder
 
     def is_held_by(self, holder: object) -> bool:
-        """If so, only that holder can change it."""
+        """Return whether `holder` has the connection. If so, only that holder can change this."""
         return self.holder.get(None) is holder
 
     def give_back(self, holder: object) -> None:
@@ -143,7 +143,7 @@ class Wire:
         self._work(self._send, guests)
 
     def read(self) -> list[Guest] | None:
-        """The guests whose replies have arrived. None if there was nothing to read.
+        """Return the guests whose replies have arrived. None if there was nothing to read.
 
         Read before a write is sent. The server may have closed the connection while nobody watched it, and a write that is
         not sent has surely no effect."""
@@ -151,7 +151,7 @@ class Wire:
         return answered
 
     def _work(self, work: Callable[..., Any], *args: Any) -> Any:
-        """The result of `work`, or None if the connection has ended. Any error ends it."""
+        """Return the result of `work`, or None if the connection has ended. Any error ends it."""
         if self.why or self._is_torn:
             self.why = self.why or "a call was interrupted while it used the connection"
             return None
@@ -216,7 +216,7 @@ class Wire:
     # --- in the loop -------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """The loop may have something to do for it."""
+        """Wake the loop's task that sends on this connection."""
         self.connection.wake.set()
 
     def free_if_idle(self) -> None:
@@ -299,7 +299,7 @@ class SharedRpcClient(TcpRpcClient):
         return peer not in self._full_until or self._full_until[peer] < self.now()
 
     def free_wire(self, peer: Peer) -> Wire | None:
-        """A connection that a caller may try to `take`."""
+        """Return a connection that a caller may try to `take`."""
         if (wires := self.wires.get(peer)) and self.lends(peer):
             for wire in wires[:LENT_MAX]:
                 if not wire.holder:
@@ -319,7 +319,8 @@ class SharedRpcClient(TcpRpcClient):
     # --- in the loop -------------------------------------------------------------------------------------------------
 
     def _connection_to(self, address: str, gid: int | None) -> _Connection:
-        """The one that is never lent, or one that the loop holds already, or a free one, or a new one."""
+        """Choose a connection for the loop: the one that is never lent, or one that the loop holds already, or a free one,
+        or a new one."""
         peer = address, gid
         wires = self.wires.get(peer, ())
         newest = self._connections.get(peer)
@@ -340,7 +341,9 @@ class SharedRpcClient(TcpRpcClient):
         return newest if taken is None else taken.connection
 
     def _id_for(self, connection: _Connection) -> bytes:
-        """A first connection gets a new id. The peer may still count one that was given up, and take this for a spare."""
+        """Return the id for `Hello.client`.
+
+        A first connection gets a new id. The peer may still count one that was given up, and take this for a spare."""
         peer = connection.address, connection.gid
         if all(wire.why or wire.connection.closed for wire in self.wires.get(peer, ())):
             self._ids[peer] = os.urandom(8)

@@ -122,7 +122,7 @@ class TlsStream(trio.abc.AsyncResource):
         return b"".join(pieces)
 
     def _decrypted(self, max_bytes: int) -> tuple[list[bytes], bool]:
-        """What has arrived, and whether the other side has said that this is the end."""
+        """Return what has arrived, and whether the other side has said that this is the end."""
         pieces: list[bytes] = []
         try:
             while self._incoming.pending or self._tls.pending():
@@ -177,7 +177,7 @@ class _Reloading(Generic[T]):
             raise ValueError(f"{error.filename}: {error.strerror}") from error
 
     def current(self) -> T:
-        """The last good result."""
+        """Reload the files if necessary, and return the last good result."""
         try:
             self._reload()
         except ValueError as error:
@@ -217,7 +217,7 @@ class Certificate:
         return self._served.problem
 
     def rejection(self) -> str:
-        """Why callers with the authority no longer accept the certificate; "" if they do."""
+        """Say why callers with the authority no longer accept the certificate; "" if they do."""
         served = self._served.current()
         caller = served.caller
         if self.problem:  # the old certificate stays, but callers take a new authority at once
@@ -232,7 +232,7 @@ class Certificate:
         return ""
 
     def status(self) -> dict[str, Any]:
-        """When the certificate or an authority first expires, in unix seconds, and why newer files are not used."""
+        """Return when the certificate or an authority first expires, in unix seconds, and why newer files are not used."""
         served = self._served.current()
         return {"expires_s": served.expires_s, "file": served.file, "problem": self.problem}
 
@@ -258,7 +258,7 @@ def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
 
 
 def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError) -> str:
-    """Why OpenSSL takes no certificate and key from these files, although `cert` has some certificates."""
+    """Say why OpenSSL takes no certificate and key from these files, although `cert` has some certificates."""
     if error.reason in (None, "PEM_LIB"):  # it has found nothing that it can read as a key
         return f"{key} has no key that fits the certificate, or the key needs a password{_skipped(key)}"
     if error.reason not in _OTHER_KEY:
@@ -273,7 +273,7 @@ def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError)
 
 
 def _skipped(*paths: Path | None) -> str:
-    """A hint for an error, if one of these files has a block that OpenSSL does not see."""
+    """Return a hint for an error, if one of these files has a block that OpenSSL does not see."""
     for path in filter(None, paths):
         text = _pem_text(path)
         if found := _INDENTED.search(text):
@@ -283,14 +283,14 @@ def _skipped(*paths: Path | None) -> str:
 
 
 def _reason(error: ssl.SSLError) -> str:
-    """Why a certificate is not accepted."""
+    """Say why a certificate is not accepted."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return str(error.reason or error)
     return "it is not signed by the authority (`ca`)" if error.verify_code in _UNKNOWN_ISSUER else error.verify_message
 
 
 def _pem_text(path: Path) -> str:
-    """Only to say what is wrong with a file. What it means is for OpenSSL to say, which opens it by itself."""
+    """Read a file only to diagnose it; OpenSSL opens and interprets it by itself. Raises `ValueError` and `OSError`."""
     if path.is_fifo():  # it can be read only once
         return ""
     with path.open(encoding="latin-1", newline="") as file:
@@ -305,7 +305,8 @@ def _pem_text(path: Path) -> str:
 
 
 def _expires_s(certificate: bytes) -> int:
-    """When a certificate expires, in unix seconds (RFC 5280, section 4.1). `ssl` tells this only after a handshake."""
+    """Return when a certificate expires, in unix seconds (RFC 5280, section 4.1). `ssl` tells this only after a
+    handshake."""
     try:
         fields = _parts(_parts(_parts(certificate)[0])[0])
         validity = fields[4 if len(fields[0]) == 3 and fields[0][:2] == b"\2\1" else 3]  # version 1 is left out
@@ -318,7 +319,7 @@ def _expires_s(certificate: bytes) -> int:
 
 
 def _parts(der: bytes) -> list[bytes]:
-    """The contents of DER values that follow each other."""
+    """Return the contents of DER values that follow each other."""
     found, at = [], 0
     while at < len(der):
         size, at = der[at + 1], at + 2
@@ -330,7 +331,7 @@ def _parts(der: bytes) -> list[bytes]:
 
 
 def _shown_certificate(caller: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
-    """The certificate that the caller gets in a handshake, in DER. Raises `ssl.SSLError`."""
+    """Return the certificate that the caller gets in a handshake, in DER. Raises `ssl.SSLError`."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     calling = caller.wrap_bio(back, there)
     for side in 3 * (calling, server.wrap_bio(there, back, server_side=True)):
@@ -370,25 +371,25 @@ def _authority(ca: Path | None) -> _Reloading[ssl.SSLContext]:
 
 
 def caller_context(ca: Path | None) -> ssl.SSLContext:
-    """For callers that accept only certificates of the authorities in this file, or with None any certificate. Raises
-    `ValueError` if the file cannot be used."""
+    """Return the context for callers that accept only certificates of the authorities in this file, or with None any
+    certificate. Raises `ValueError` if the file cannot be used."""
     return _authority(ca).current()
 
 
 def server_name(token: bytes) -> str:
-    """The name by which a caller asks for the server (SNI). It has the id of the caller's token, so the server knows
+    """Return the name by which a caller asks for the server (SNI). It has the id of the caller's token, so the server knows
     whose handshake this is before it works on it. Everybody on the way can read it."""
     return f"{token.hex()}.shardkv"
 
 
 def named_token(first_bytes: bytes) -> bytes:
-    """The id in the `server_name` at the beginning of a connection; b"" if there is none."""
+    """Return the id in the `server_name` at the beginning of a connection; b"" if there is none."""
     found = _SERVER_NAME.search(first_bytes)
     return bytes.fromhex(found[1].decode()) if found else b""
 
 
 def is_near(stream: trio.SocketStream) -> bool:
-    """Whether the other side is on this machine."""
+    """Return whether the other side is on this machine."""
     address = ip_address(stream.socket.getpeername()[0].partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped

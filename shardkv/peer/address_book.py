@@ -40,20 +40,20 @@ class AddressBook:
         self._settings = settings
         self._file = settings.directory / FILE
         self.peers = {peer: address_text(address) for peer, address in settings.peers.items()}
-        """Of its group, by number."""
+        """The addresses of the group's peers, by number."""
         self.controllers = settings.controllers
-        """For a peer of a shard group."""
+        """The controllers' addresses. A controller uses `MemberWatch.controllers` instead."""
         with suppress(OSError, CodecError):  # all of it can be learned again
             self._load(loads_stored(self._file.read_bytes()))
 
     def set_controllers(self, addresses: Sequence[str]) -> None:
-        """The controllers are here now."""
+        """Store the controllers' new addresses. Ignore an empty list."""
         if addresses and tuple(addresses) != self.controllers:
             self.controllers = tuple(addresses)
             self._save()
 
     def set_peer(self, peer: int, address: str) -> None:
-        """A peer of the group is here now."""
+        """Store the new address of a peer of the group."""
         if self.peers.get(peer) != address:
             self.peers[peer] = address
             self._save()
@@ -80,8 +80,8 @@ class AddressBook:
 
 
 class MemberWatch:
-    """Keeps the book and the connections of a Raft peer in line with its group. `hears(peer)` says whether that peer has a
-    connection to this one."""
+    """The task that keeps the book and the connections of a Raft peer in line with its group. `hears(peer)` says whether
+    that peer has a connection to this one."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class MemberWatch:
         self._follow_members()
 
     def members(self) -> GroupMembers:
-        """What this peer tells others."""
+        """Return the committed members and their addresses, as this peer tells them to others."""
         state, members = self._state, self._state.committed_membership
         known = sorted(self._book.peers.items())
         addresses = {peer: at for peer, at in known if peer in members.peers or not members.voters}
@@ -114,7 +114,7 @@ class MemberWatch:
         return GroupMembers(state.me, state.commit, members, members.awaited | addresses, reached)
 
     def controllers(self) -> tuple[str, ...]:
-        """For a peer of group 0: the addresses of its members. Until they change, those of the settings."""
+        """On a controller, return the addresses of its group's members. Until they change, these are the settings' own."""
         state, book, settings = self._state, self._book, self._settings
         members = state.committed_membership
         as_given = {peer: settings.address_of(peer) for peer in settings.peers}
@@ -122,7 +122,7 @@ class MemberWatch:
         return settings.controllers if state.me not in members.peers or now == as_given else tuple(now.values())
 
     def on_hello(self, peer: int, address: str) -> None:
-        """A peer of the group has connected, and says where it listens."""
+        """Note the address that a peer has named in its handshake, and dial that peer without further delay."""
         self._transport.dial_now(peer)
         with suppress(CodecError):
             self._named[peer] = checked_address(address)
@@ -142,7 +142,7 @@ class MemberWatch:
                 return
 
     def _follow_members(self) -> None:
-        """Call removed peers no more."""
+        """Stop dialling removed peers."""
         for peer in self._book.peers:
             if self._state.committed_membership.has_removed(peer):
                 self._transport.forget(peer)
@@ -180,7 +180,9 @@ class MemberWatch:
         return named + [answer.addresses[peer] for answer in answers if peer in answer.reached]
 
     def _says_removed(self, answer: GroupMembers) -> bool:
-        """A peer of another group of this name may listen where a member was. Its word does not count."""
+        """Return whether the answer shows that this peer was removed.
+
+        A peer of another group of the same name may listen where a member was. Its answer does not count."""
         state, told = self._state, answer.membership
         first = self._settings.ancestors
         return told.has_removed(state.me) and not any(is_stranger(state, first, *voter) for voter in told.voters)

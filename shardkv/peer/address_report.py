@@ -44,11 +44,11 @@ class AddressReport:
         self._replica = replica
 
     def on_request(self, call: Call) -> None:
-        """It answers no calls."""
+        """Refuse the call, since this service has no methods."""
         refuse_unknown(call)
 
     def broken(self) -> str:
-        """See `Service`. It outlives no bug."""
+        """Return "", since a bug in this service ends the peer. See `Service`."""
         return ""
 
     def past(self, view: ReadTxn) -> OwnPast:
@@ -63,8 +63,8 @@ class AddressReport:
                     nursery.start_soon(task, self._replica.to_controllers)
 
     async def _report_itself(self, controllers: ControllerCaller) -> None:
-        """Once: the address may have changed since the last start. (Names never change.) Raises `FormatMismatch` if the
-        controllers have another number of shards."""
+        """Report this peer's address once, since it may have changed since the last start. (Names never change.) Raises
+        `FormatMismatch` if the controllers have another number of shards."""
         settings = self._replica.settings
         names = {settings.name: settings.address_of(settings.peer)}
         pause_s = REPORT_AGAIN_S / 64
@@ -96,7 +96,7 @@ class AddressReport:
                         told, again_at = report, trio.current_time() + REPORT_AGAIN_S
 
     def _members(self) -> list[Any] | None:
-        """The arguments of MEMBERS, if this peer leads a group that has removed a member."""
+        """Return the arguments of MEMBERS, if this peer leads a group that has removed a member."""
         gid, found = self._replica.settings.gid, self._replica.members()
         if found is None or not self._replica.node.is_leader() or found.membership.level < features.MEMBER_CHANGES:
             return None
@@ -105,7 +105,9 @@ class AddressReport:
         return [gid, names, sorted(members.peers), members.next_id] if len(members.peers) < members.next_id else None
 
     async def _follow(self, controllers: ControllerCaller) -> None:
-        """The peer's other calls keep `likely_leader` up to date. While the controllers are silent, the caller asks the other
+        """Keep asking where the controllers are.
+
+        The peer's other calls keep `likely_leader` up to date. While the controllers are silent, the caller asks the other
         peers of the group."""
         replica = self._replica
         while True:

@@ -47,7 +47,7 @@ def set_failpoints(specs: list[str], *, allowed: bool) -> list[Any]:
 
 
 def levels_of(level: Level) -> Levels:
-    """The keys of PEER_INFO that an upgrade needs."""
+    """Return the keys of PEER_INFO that an upgrade needs."""
     return {"version": VERSION, "level": level.committed(), "level_max": LEVEL}
 
 
@@ -97,8 +97,8 @@ async def answer_change(node: Node, address_of: Callable[[int], str | None], cal
 
 
 class Admin:
-    """Answers these calls for one peer. `port` gives the status of its TCP port, and `host` that of its other tasks. For
-    `broken` see `shardkv.peer.host.Service`."""
+    """The handler of the calls about one peer. `port` gives the status of its TCP port, and `host` that of its other tasks.
+    For `broken` see `shardkv.peer.host.Service`."""
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class Admin:
         """The last status of each kind, and until when it may be used."""
 
     def on_request(self, call: Call) -> bool:
-        """Answer the call. False if it is none of these calls."""
+        """Answer a call about the peer. Return False for any other call."""
         match call.method:
             case Method.PEER_INFO:
                 call.reply([int(Code.OK), self._info()])
@@ -155,7 +155,7 @@ class Admin:
         }
 
     def brief_status(self) -> BriefStatus:
-        """How the peer is now, without what takes time for each shard."""
+        """Return the peer's status, without what takes time for each shard."""
         replica, status = self._replica, self._replica.status()
         if status["health"] == "ok":
             status["health"] = self._broken() or "ok"

@@ -58,13 +58,10 @@ REFILL_S = 600.0
 
 
 class Askers:
-    """This notes who has asked a leader to change the cluster, for example to move a shard or to add a peer. The notes go
-    to the journal of `node`, the history of events that the peer keeps on disk.
+    """The record, in the journal of `node`, of who has asked this leader to change the cluster.
 
-    A caller is known by the id of its access token. `authors` maps the ids of the built-in tokens to their holder, the
-    operator or a peer; it is None if the cluster uses no tokens. `grants` returns the tokens that `shardkv token add` has
-    made, with their names.
-    """
+    `authors` maps the ids of the built-in tokens to their holder, the operator or a peer. It is None if the cluster uses no
+    tokens. `grants` returns the named tokens that `shardkv token add` has made."""
 
     def __init__(
         self, node: Node, authors: Mapping[bytes, bytes] | None, grants: Callable[[], Iterable[Grant]]
@@ -73,14 +70,14 @@ class Askers:
         self._authors = authors
         self._grants = grants
         self._seen_at: dict[tuple[int, str, int], float] = {}
-        """This maps each recent request that has a line to the time of its latest repeat."""
+        """For each recent request that has a line, the time of its latest repeat."""
         self._allowances: dict[bytes, tuple[float, float]] = {}
-        """This maps a token's id to the number of lines that it had left after its latest line, and the time of that line."""
+        """By token id: how many lines were left after its latest line, and the time of that line."""
 
     def record(self, call: Call) -> None:
-        """Note who has sent the request `call`, if this peer leads and the request asks to change the cluster (its method
-        is in `CHANGES`). The note is a line in the peer's journal, its history of events on disk. Any other request, and a
-        repeat of a recent one, is ignored. So are the requests of a token that has used up its allowance (`LINES_MAX`)."""
+        """Note the sender in the journal, if this peer leads and the call's method is in `CHANGES`.
+
+        Ignore a repeat of a recent request, and a token that has used up its allowance (`LINES_MAX`)."""
         request = call.request
         if call.method not in CHANGES or not self._node.is_leader():
             return

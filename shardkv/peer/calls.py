@@ -26,7 +26,8 @@ from shardkv.store.engine import ReadTxn
 
 
 class Gate:
-    """Passes on the requests that the sender's token allows, and refuses the others. A method without a row needs ADMIN."""
+    """A filter that passes on the requests that the sender's token allows, and refuses the others. A method without a row
+    needs ADMIN."""
 
     def __init__(self, sink: RequestSink, methods: Methods) -> None:
         self._sink = sink
@@ -102,7 +103,7 @@ class Call:
         anywhere: bool = False,
         caller: Caller | None = None,
     ) -> None:
-        """`group.when_readable`. If `read` or `done` raises, the call fails."""
+        """Call `group.when_readable`. If `read` or `done` raises, the call fails."""
         run = self.run
         group.when_readable(partial(run, read), partial(run, done), anywhere=anywhere, caller=caller)
 
@@ -124,7 +125,8 @@ def refuse_unknown(request: Request | Call) -> None:
 
 
 class Checker:
-    """Gives `serve` the calls whose arguments are right, and refuses the others. For `log` see `shardkv.failures.contain`."""
+    """A filter that gives `serve` the calls whose arguments are right, and refuses the others. For `log` see
+    `shardkv.failures.contain`."""
 
     def __init__(self, serve: Callable[[Call], None], methods: Methods, log: Log | None = None) -> None:
         self._serve = serve

@@ -72,12 +72,12 @@ class PeerEngine(Engine, Protocol):
     """A database of a peer."""
 
     def last_txnid(self) -> int:
-        """The number of the last commit."""
+        """Return the number of the last commit."""
         ...
 
 
 class PeerWriter(Writer, Protocol):
-    """The writer of one. See `ThreadWriter`."""
+    """The writer of a peer's database. See `ThreadWriter`."""
 
     commit_s: float
     before_commit: Callable[[], Any]
@@ -138,7 +138,7 @@ def store_fork(directory: Path, seen: str) -> None:
 
 
 def stored_fork(directory: Path) -> str:
-    """What `store_fork` was told; "" if it was not called, or if the loss was accepted. Raises `CannotOpen`."""
+    """Return what `store_fork` was told; "" if it was not called, or if the loss was accepted. Raises `CannotOpen`."""
     try:
         seen = " ".join((directory / FORKED_FILE).read_text(errors="replace").split())[:200]
     except FileNotFoundError:
@@ -155,8 +155,8 @@ def with_state(
     opened: Callable[[str], tuple[T, InitialState]],
     renew: Callable[[], None],
 ) -> tuple[T, InitialState]:
-    """What `opened` returns: state/, and what recovery has found. If state/ has `damage` or cannot be used, `renew` first
-    puts an empty one in its place, and `opened` gets the reason."""
+    """Open state/ by calling `opened`, and return it with what recovery has found. If state/ has `damage` or cannot be
+    used, `renew` first puts an empty one in its place, and `opened` gets the reason."""
     if not damage:
         try:
             return opened("")
@@ -262,7 +262,7 @@ class Progress(Protocol):
 
     @property
     def busy_since(self) -> float | None:
-        """None unless a commit is under way."""
+        """When the running commit began; None if none runs."""
 
     @property
     def finished(self) -> int:

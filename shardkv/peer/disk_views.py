@@ -101,7 +101,7 @@ class _Reader:
                 await self._process.wait()
 
     def is_usable(self) -> bool:
-        """Whether the process runs, and is not about to be killed."""
+        """Return whether the process runs, and is not about to be killed."""
         return not self.scope.cancel_called and self._process.poll() is None
 
     def fork(self, words: Sequence[str], stack: ExitStack) -> _Process:
@@ -128,7 +128,7 @@ class _View:
         self.taken: Call | None = None
 
     async def take(self) -> Call:
-        """The next request for a page."""
+        """Wait for the next request for a page."""
         self.taken = await self.asked.receive()
         return self.taken
 
@@ -223,7 +223,7 @@ class DiskViews:
                 await _end(process)
 
     async def _usable_reader(self) -> _Reader:
-        """The reader, which is started if there is none. It then stays until the last view has ended."""
+        """Return the reader, after starting it if there is none. It then stays until the last view has ended."""
         assert self._nursery is not None
         async with self._starting:
             if self._reader is None or not self._reader.is_usable():

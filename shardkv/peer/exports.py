@@ -24,7 +24,7 @@ import trio
 from shardkv.store.directory import inheriting_owner, sync_directory
 
 FOLDER = "exports"
-"""Inside the peer's directory."""
+"""The folder of the exports, inside the peer's directory."""
 UNFINISHED = "making.skv"
 """The name of an export while it is written."""
 EXPORT_S = 600.0
@@ -32,7 +32,7 @@ EXPORT_S = 600.0
 
 
 def kept_exports(directory: Path) -> dict[int, Path]:
-    """The exports in a peer's directory: by index, the oldest first."""
+    """List the exports in a peer's directory by index, the oldest first."""
     found = {}
     for path in (directory / FOLDER).glob("export-*.skv"):
         number = path.stem.removeprefix("export-")
@@ -42,7 +42,7 @@ def kept_exports(directory: Path) -> dict[int, Path]:
 
 
 class ExportKeeper:
-    """Writes the exports of one peer and deletes old ones."""
+    """The task that writes the exports of one peer and deletes old ones."""
 
     def __init__(self, directory: Path, command: Sequence[str], keep: int, trouble: Callable[[str], Any]) -> None:
         """`command` gets two more arguments, the peer's directory and the file to write. It prints {"applied": the

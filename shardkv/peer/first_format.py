@@ -1,4 +1,4 @@
-"""Recognise what the first release has stored, and say what to do with it. Only `shardkv upgrade` reads such data.
+"""The signs of what the first release has stored, and the advice for it. Only `shardkv upgrade` reads such data.
 
 Its stamp and the `format` of its settings are those of the release after it. But its state/ has no table for keys that
 expire, and its settings have no secret.
@@ -25,14 +25,14 @@ _GROUP = (*_KVSRV, "garbage", "group")
 
 
 def state_tables_of(gid: int, *, with_log: bool) -> tuple[str, ...]:
-    """The tables that state/ had. Without a log, the peer is a kvsrv."""
+    """Return the tables that state/ had. Without a log, the peer is a kvsrv."""
     if not with_log:
         return ("meta", *_KVSRV)
     return ("meta", *(f"{table}@{slot}" for slot in (0, 1) for table in (_GROUP if gid else _KVSRV)))
 
 
 def is_old_peer(directory: Path) -> bool:
-    """Whether this is a peer's directory of the first release. LMDB does not open it, so it may be damaged."""
+    """Return whether this is a peer's directory of the first release. LMDB does not open it, so it may be damaged."""
     from shardkv.store.data_file import table_names  # which loads LMDB; the settings do without
 
     kinds = [set(state_tables_of(gid, with_log=with_log)) for gid, with_log in ((0, False), (0, True), (1, True))]
@@ -40,14 +40,14 @@ def is_old_peer(directory: Path) -> bool:
 
 
 def is_old_settings(keys: Container[str]) -> bool:
-    """Whether these are the keys of a peer's file, or of `cluster.toml`, of the first release."""
+    """Return whether these are the keys of a peer's file, or of `cluster.toml`, of the first release."""
     if "peers" in keys:
         return "secret" not in keys and "admin" not in keys
     return ("insecure" in keys or "retain_bases" in keys) and "keep_exports" not in keys
 
 
 def way_on(path: Path) -> str:
-    """The line about a file or a peer's directory of the first release."""
+    """Advise how to upgrade a file or a peer's directory of the first release."""
     from shardkv.shell import command  # a call that succeeds need not load it
 
     return (
@@ -57,8 +57,9 @@ def way_on(path: Path) -> str:
 
 
 def old_data_elsewhere(file: Path, name: str, directory: Path) -> str:
-    """The line about a peer whose file is upgraded, but names a directory of the first release that is not beside it.
-    "" if it is not so. `way_on` would be wrong: without the settings, the upgrade makes another cluster."""
+    """Advise a peer whose file is upgraded, but names a directory of the first release that is not beside it.
+
+    Return "" for any other peer. `way_on` would be wrong here: without the settings, the upgrade makes another cluster."""
     beside = file.absolute().parent / name
     if beside.resolve() == directory or not is_old_peer(directory):
         return ""
@@ -72,7 +73,7 @@ def old_data_elsewhere(file: Path, name: str, directory: Path) -> str:
 
 
 def refuse_old_peer(directory: Path) -> None:
-    """Raises `FormatMismatch` if this is a peer's directory of the first release."""
+    """Raise `FormatMismatch` if this is a peer's directory of the first release."""
     from shardkv.store.engine import FormatMismatch
 
     if is_old_peer(directory):
@@ -80,7 +81,8 @@ def refuse_old_peer(directory: Path) -> None:
 
 
 def needs_migration(folder: Path) -> bool:
-    """Whether a cluster's directory has settings or data of the first release, or a migration that is not finished."""
+    """Return whether a cluster's directory has settings or data of the first release, or a migration that is not
+    finished."""
     for path in (folder / MANIFEST_FILE, *folder.glob(f"{PEER_PATTERN}.toml")):
         with suppress(OSError, ValueError):
             if is_old_settings(read_toml(path)):

@@ -22,13 +22,13 @@ limits how long a leader speaks for a follower that is gone."""
 
 
 def short_followers(node: Node) -> list[int]:
-    """The members that have last told this leader that they are short of space. Empty unless the node leads."""
+    """List the members that have last told this leader that they are short of space. Empty unless the node leads."""
     role = node.core.state.role
     return sorted(peer for peer, its in role.progress.items() if its.no_space) if isinstance(role, Leader) else []
 
 
 class FollowerWatch:
-    """Watches the followers of a node while it leads."""
+    """The task that watches the followers of a node while it leads."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -50,7 +50,7 @@ class FollowerWatch:
             await self._node.role_change()
 
     def followers(self) -> list[Follower]:
-        """The other members, in order. Empty unless this peer leads."""
+        """Describe the other members, in order. Empty unless this peer leads."""
         state = self._node.core.state
         if not isinstance(state.role, Leader):
             return []
@@ -60,7 +60,7 @@ class FollowerWatch:
         ]
 
     def all_answer(self, is_connected: Callable[[int], bool]) -> bool:
-        """Whether this peer leads, and all other members are connected and have answered within `ANSWERED_S`."""
+        """Return whether this peer leads, and all other members are connected and have answered within `ANSWERED_S`."""
         role, since = self._node.core.state.role, self._node.clock() - ANSWERED_S
         return isinstance(role, Leader) and all(
             is_connected(peer) and progress.heard >= since for peer, progress in role.progress.items()

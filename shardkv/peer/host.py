@@ -52,11 +52,11 @@ class Service(Protocol):
         ...
 
     def past(self, view: ReadTxn) -> OwnPast:
-        """What the peer's state says about epochs and shards."""
+        """Return what the peer's state says about epochs and shards."""
         ...
 
     def broken(self) -> str:
-        """Which of its own work fails because of a bug, for the peer's `health`. Empty if none does."""
+        """Say which of its own work fails because of a bug, for the peer's `health`. Empty if none does."""
         ...
 
     async def run(self) -> None:
@@ -97,7 +97,7 @@ async def host(
 
 
 class _Host:
-    """Everything around a replica."""
+    """The ports and background tasks of one replica."""
 
     def __init__(
         self,
@@ -203,7 +203,7 @@ class _Host:
         return status
 
     def _askers_of(self, replica: Replica) -> Askers | None:
-        """A single server without Raft has no journal."""
+        """Create the record of who asks for changes. Return None for a kvsrv, which has no journal."""
         if not isinstance(replica, RaftReplica):
             return None
         return Askers(replica.node, authors_of(replica.settings), lambda: self._tokens._grants if self._tokens else ())

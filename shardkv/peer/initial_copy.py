@@ -1,4 +1,4 @@
-"""Recognizes the initial copy: large shards that arrive in a new group, as in a join or a restore.
+"""The initial copy: large shards that arrive in a new group, as in a join or a restore.
 
 The recent past leaves it out. Recording it would slow the copy down, and mostly repeat what the source has.
 A group that has or had keys keeps recording, because a gap would end their history.
@@ -22,8 +22,8 @@ _OWNED = (State.SERVING, State.FROZEN)
 
 
 class InitialCopy:
-    """It begins when a new group has staged more than `large_bytes`. It ends at a pause, or at the first flush in which no
-    shard arrives."""
+    """A detector of the initial copy. The copy begins when a new group has staged more than `large_bytes`. It ends at a
+    pause, or at the first flush in which no shard arrives."""
 
     def __init__(self, large_bytes: int) -> None:
         self._has_history = False
@@ -31,8 +31,10 @@ class InitialCopy:
         self._running = False
 
     def continues_after(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> bool:
-        """Call this for each flush, with the state before it. False for the flush that installs the last shard, so all
-        writes after the copy are recorded. Raises `StoreError`."""
+        """Return whether the initial copy goes on after this flush. Call it for each flush, with the state before it.
+
+        The result is False for the flush that installs the last shard, so all writes after the copy are recorded. Raises
+        `StoreError`."""
         if self._has_history and not self._running:  # a group that rejoins owns no shard either, but must keep its past
             return False
         changed = {key: _record(key, payload) for key, payload in changes[SHARDS].writes.items()}

@@ -63,7 +63,7 @@ Item = tuple[Operation, Callable[[OperationOutcome], Any]]
 
 
 def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
-    """The time with which a server on this database would begin now."""
+    """Return the time with which a server on this database would begin now."""
     stored = read_clock(txn)
     return max(_latest_ms(machine, txn), wall_ms if stored is None else stored.at(wall_ms))
 
@@ -73,8 +73,8 @@ def _latest_ms(machine: VersionedMachine, txn: ReadTxn) -> int:
 
 
 class KvServer:
-    """Applies operations one commit after another. It can be used in place of a Raft node (`ReplicatedStateMachine`).
-    All calls come from the event loop's thread.
+    """A server that applies operations one commit after another. It can be used in place of a Raft node
+    (`ReplicatedStateMachine`). All calls come from the event loop's thread.
 
     Invariant: the writer has at most one job with operations. Operations that arrive in the meantime wait for the next one.
     """
@@ -112,11 +112,11 @@ class KvServer:
         return _LatestCommit(self.writer)
 
     def is_leader(self) -> bool:
-        """Always true: there is no other server."""
+        """Return True, since there is no other server."""
         return True
 
     def leader(self) -> PeerId | None:
-        """This server."""
+        """Return 0, the number of this server."""
         return 0
 
     def time_ms(self) -> int:
@@ -170,7 +170,7 @@ class KvServer:
         self._alarm_set = trio.Event()
 
     async def role_change(self) -> None:
-        """Never returns: the role does not change."""
+        """Wait for ever, since the role does not change."""
         await trio.sleep_forever()
 
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
@@ -233,14 +233,14 @@ class KvServer:
         self.writer.submit(job, committed, WRITE)
 
     def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
-        """On the writer's thread. Returns the replies and the next alarm."""
+        """Apply a batch on the writer's thread. Return the replies and the next alarm."""
         sessions = Sessions(self.machine, txn)
         replies = [sessions.apply(operation, at) for operation, _ in batch]
         sessions.settle()
         return replies, self.machine.alarm(txn)
 
     def _after_commit(self) -> None:
-        """For a server that is not alone on its database."""
+        """Do nothing. A server that shares its database overrides this hook."""
 
     def when_readable(
         self,

@@ -91,7 +91,7 @@ class KvsrvReplica(Replica):
         return self.machine.state_hash(txn)
 
     def status(self) -> ReplicaStatus:
-        """That of a leader with an empty log."""
+        """Return the status of a leader with an empty log."""
         return {
             "role": "leader",
             "mode": "voter",

@@ -38,7 +38,7 @@ PATIENCE_S = 0.9
 STALLED_S = 0.02
 """Nobody tries out of turn before an offer is this old."""
 FORGET_S = 5.0
-"""After this time it also loses its place."""
+"""A waiter that has not asked again for this long loses its place."""
 SWEEP_S = 2.0
 """How often a queue looks for such waiters, and for requests that have waited long enough."""
 FINISHED_MAX = 1024
@@ -85,7 +85,7 @@ class _Queue:
     """Its number at the `Watchers`, which wake it at a change of the key, at its next timeout, and at an election."""
 
     def answer(self, waiter: _Waiter, now: float) -> None:
-        """Tell a waiter about how many are before it, with the holder. 0 is the offer."""
+        """Tell a waiter roughly how many are ahead of it, the holder included. 0 is the offer."""
         place = min(waiter.number - next(iter(self.waiters.values())).number + 1, len(self.waiters))
         waiter.reply([_OK, 0 if waiter is self.offered else place], now)
 
@@ -131,7 +131,8 @@ class LockQueues:
             self._join(call)
 
     def _has_room(self, key: bytes, value: bytes, token: bytes) -> bool:
-        """As with watches, a token gets half of the places that others leave."""
+        """Return whether this waiter has a place or can get one. As with watches, a token gets half of the places that
+        others leave."""
         has_place = key in self._queues and value in self._queues[key].waiters
         return has_place or self._counts.total() + self._counts[token] < WAITING_MAX
 
@@ -212,7 +213,8 @@ class LockQueues:
                 queue.answer(waiter, now)
 
     def _offer(self, queue: _Queue, now: float) -> float:
-        """The lock is free. Returns when the next waiter may try out of turn, or earlier."""
+        """Offer the free lock to the first waiter that is present. Return when the next waiter may try out of turn, or
+        earlier."""
         if queue.offered is None:
             queue.offered = next((waiter for waiter in queue.waiters.values() if waiter.is_present(now)), None)
             queue.has_polled = queue.was_overtaken = False
@@ -248,7 +250,7 @@ class LockQueues:
             self._remove(queue, queue.waiters[value], [_OK, 0])
 
     def _remove(self, queue: _Queue, waiter: _Waiter, reply: list[Any]) -> None:
-        """`reply` is for its open request, if it has one."""
+        """Remove a waiter, and answer its open request, if any, with `reply`."""
         del queue.waiters[waiter.value]
         self._counts[waiter.token] -= 1
         if queue.offered is waiter:

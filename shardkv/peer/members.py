@@ -46,24 +46,24 @@ class GroupMembers:
     """The members of a group as one of its peers knows them: the reply to PEER_MEMBERS."""
 
     peer: int
-    """Who has told them."""
+    """The peer that has answered."""
     commit: int
     """Its commit index. Of two answers, the one with the higher index is newer."""
     membership: Membership
-    """The one at that index. It has no members if the peer has no log yet."""
+    """The membership at that index. It has no members if the peer has no log yet."""
     addresses: Mapping[int, str]
-    """Of the members, as far as the peer knows them."""
+    """The addresses of the members, as far as the peer knows them."""
     reached: frozenset[int]
     """The members to which the peer has a connection, and itself. Their addresses are right."""
 
     def encode(self) -> list[Any]:
-        """The fields of the reply."""
+        """Return the fields of the reply."""
         addresses = [[peer, address, peer in self.reached] for peer, address in sorted(self.addresses.items())]
         return [self.peer, self.commit, pack_membership(self.membership), addresses]
 
 
 def decode_members(fields: Any) -> GroupMembers:
-    """The inverse of `GroupMembers.encode`. Raises `CodecError`."""
+    """Decode the result of `GroupMembers.encode`. Raises `CodecError`."""
     peer, commit, membership, rows = array(fields, 4)
     addresses, reached = {}, set()
     for number, address, connected in (array(row, 3) for row in array(rows)):
@@ -76,8 +76,9 @@ def decode_members(fields: Any) -> GroupMembers:
 async def members_at(
     rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = ANSWER_S
 ) -> dict[str, GroupMembers]:
-    """What the peers of a group at these addresses say, all asked at once. Those that are silent are left out. So are a
-    kvsrv and peers that do not offer level 4."""
+    """Ask a group's peers at these addresses for the members, all at once. Return the answers by address.
+
+    Silent peers are left out. So are a kvsrv and peers that do not offer level 4."""
     found: dict[str, GroupMembers] = {}
 
     async def ask(address: str) -> None:
@@ -93,9 +94,10 @@ async def members_at(
 
 
 async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupMembers | None:
-    """The present members of a group and their addresses, from the peers at `seeds` and all that these name. It needs no
-    leader. None if no peer tells them. The result has `reached` those that have answered, with the addresses at which
-    they did. A learner that has never run may have no address."""
+    """Find a group's members and their addresses, from the peers at `seeds` and all that these name.
+
+    It needs no leader, and returns None if no peer knows the members. In the result, `reached` has those that have
+    answered, and `addresses` says where they did. A learner that has never run may have no address."""
     answers = await _ask_all_named(rpc, gid, seeds)
     with_log = [answer for answer in answers.values() if answer.membership.voters]
     if not with_log:
@@ -148,7 +150,7 @@ async def change_members(
 async def _change(
     rpc: RpcClient, gid: int, addresses: Sequence[str], method: Method, args: list[Any], deadline_s: float
 ) -> tuple[LogId, int | None]:
-    """Also returns the incarnation, if the reply has one."""
+    """Do `change_members`, and also return the incarnation, if the reply has one."""
     caller = GroupCaller(rpc, gid, addresses, rng=SystemRandom())
     reply = await caller.call(method, args, deadline_s=deadline_s, late_s=ATTEMPT_S)
     if code_in(reply) is Code.BAD_REQUEST and args[2:]:  # a peer of 0.7.0 or earlier
@@ -182,8 +184,8 @@ async def admit_disk(
 
 
 async def admit_first_disk(settings: PeerSettings) -> tuple[PeerSettings, LogId]:
-    """`admit_disk` for `serve --new` of a peer that was added. Raises `CannotOpen` unless the peer is still a learner. A
-    voter whose disk is lost must not come back like this."""
+    """Call `admit_disk` for `serve --new` of a peer that was added. Raises `CannotOpen` unless the peer is still a learner.
+    A voter whose disk is lost must not come back like this."""
     seeds = [address_text(address) for peer, address in settings.peers.items() if peer != settings.peer]
     try:
         async with TcpRpcClient(settings.cluster, settings.routes, settings.secret) as rpc:

@@ -37,7 +37,7 @@ Family = tuple[str, str, str, list[Sample]]
 
 
 def _one(value: float) -> list[Sample]:
-    """The samples of a figure without labels."""
+    """Return the samples of a figure without labels."""
     return [({}, value)]
 
 
@@ -122,8 +122,8 @@ def _own_problem(status: BriefStatus) -> Problem | None:
 
 
 def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int, kind: str = OPEN_METRICS) -> str:
-    """The status of a peer as `OPEN_METRICS` or `PROMETHEUS_TEXT`. `shards` has the number of its shards in each state.
-    The samples are the same in both. The second names a family as its samples, and has no type info."""
+    """Format the status of a peer as `OPEN_METRICS` or `PROMETHEUS_TEXT`. `shards` has the number of its shards in each
+    state. The samples are the same in both. The second names a family as its samples, and has no type info."""
     return _text(_families(status, shards, keys), kind)
 
 
@@ -141,7 +141,7 @@ def _text(families: Iterable[Family], kind: str) -> str:
 
 
 def format_asked(head: bytes) -> str:
-    """The format that the header Accept of a request prefers. Programs that name neither expect OpenMetrics."""
+    """Choose the format that the header Accept of a request prefers. Programs that name neither expect OpenMetrics."""
     weights = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
     for line in head.decode("latin-1").lower().split("\r\n"):
         for choice in line.removeprefix("accept:").split(",") if line.startswith("accept:") else ():
@@ -153,14 +153,14 @@ def format_asked(head: bytes) -> str:
 
 
 def reason_against(status: BriefStatus) -> str:
-    """Why the peer cannot do its work now. Empty if it can."""
+    """Say why the peer cannot do its work now. Empty if it can."""
     if status["health"] != "ok":
         return status["health"]
     return "" if status["leader"] is not None else "its group has no leader that it knows"
 
 
 class ProbeServer:
-    """Answers monitors for a peer that has no figures. `reason` says why it is not ready. For `log` see
+    """The HTTP server of a peer that has no figures. `reason` says why it is not ready. For `log` see
     `shardkv.failures.contain`."""
 
     def __init__(self, reason: Callable[[], Awaitable[str]], log: Log | None = None) -> None:
@@ -215,7 +215,7 @@ class ProbeServer:
 
 
 class MetricsServer(ProbeServer):
-    """Answers monitors. `records` gives the records of some shards. For `lag` see `Replica.lag`."""
+    """The HTTP server of a peer with a disk. `records` gives the records of some shards. For `lag` see `Replica.lag`."""
 
     def __init__(
         self,
@@ -232,7 +232,8 @@ class MetricsServer(ProbeServer):
         self._records = records
 
     async def _metrics(self, kind: str) -> str:
-        """The peer does other work in between, so that many shards do not hold it for long."""
+        """Count the shards, and format the figures. The peer does other work in between, so that many shards do not hold it
+        for long."""
         shards, keys, first = Counter[str](), 0, 0
         while records := self._records(slice(first, first + SHARDS_AT_ONCE)):
             shards.update(record.state.name.lower() for record in records)
@@ -254,7 +255,7 @@ async def _head(stream: trio.SocketStream) -> bytes:
 
 
 def request_line(data: bytes) -> tuple[str, str] | None:
-    """The method and the path in the head of a request. None if this is not HTTP/1."""
+    """Return the method and the path in the head of a request. None if this is not HTTP/1."""
     match data.partition(b"\r\n")[0].decode("latin-1").split(" "):
         case [method, target, version] if version.startswith("HTTP/1."):
             return method, target.partition("?")[0]

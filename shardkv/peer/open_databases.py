@@ -22,12 +22,9 @@ from shardkv.store.rescue import OpenPlaces, copy_databases
 
 
 class OpenDatabases:
-    """This notices whether the files of a running peer's databases were deleted or replaced, and can copy the databases
-    from the files that are still open.
+    """The open databases of the peer in `directory`. Engines other than LMDB's are ignored.
 
-    `directory` is the peer's directory, and `engines` are its databases; any that is not an LMDB database is ignored.
-    Create this object after they are opened, since opening may replace their files.
-    """
+    Create it after the databases are opened, since opening may replace their files."""
 
     def __init__(self, directory: Path, engines: Sequence[PeerEngine]) -> None:
         self.directory = directory
@@ -49,12 +46,10 @@ class OpenDatabases:
             places.drop_foreign_lock_file()
 
     async def copy(self) -> Path:
-        """Copy all of the peer's open databases into a new folder in the peer's directory, and return that folder. This
-        also works if their files were deleted. The copy gets a marker, if the next start may put it back.
+        """Copy the databases, even deleted ones, into a new folder in the peer's directory, and return that folder.
 
-        Nothing may write to the databases any more. Raises `OSError` or `StoreError` if the copy fails, and may then be
-        called again.
-        """
+        The copy gets a marker if the next start may put it back. Nothing may write to the databases any more. After an
+        `OSError` or a `StoreError`, the call may be repeated."""
         target = self.directory / f"{RESCUED_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         unfinished = self.directory / f"{UNFINISHED_RESCUE_PREFIX}{os.getpid()}"
         await trio.to_thread.run_sync(copy_databases, self._engines, unfinished, target, abandon_on_cancel=True)

@@ -16,9 +16,9 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 OWN_FILES = 64
 """What a peer needs beside the connections at its ports: databases, pipes, monitors, and the connections that it makes."""
 MORE_FILES = 4096
-"""It asks for so many more. A controller connects to every group."""
+"""How many further files a peer asks for. A controller connects to every group."""
 REDIS_CONNECTIONS = 10_000
-"""The most at the Redis port."""
+"""The most connections at the Redis port."""
 
 
 class Shares(NamedTuple):
@@ -47,7 +47,8 @@ def allow_files(limits: ServerLimits, redis: int) -> Shares:
 
 
 def share_files(files: int, limits: ServerLimits, redis: int) -> Shares:
-    """The Redis port, which wants `redis` connections, gets what the peer's own port leaves, but at least a quarter."""
+    """Divide `files` among the ports. The Redis port, which wants `redis` connections, gets what the peer's own port
+    leaves, but at least a quarter."""
     room = max(files - OWN_FILES, files // 2)
     for_redis = min(redis, max(room - limits.connections_max, room // 4))
     connections = room - for_redis

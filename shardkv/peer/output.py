@@ -32,13 +32,11 @@ EXIT_S = 1.0
 
 
 class QueuedStream:
-    """This wraps `stream`, which is `sys.stdout` or `sys.stderr`, so that a blocked or failing output cannot stop the
-    program. `write` and `flush` put lines into a bounded queue, from which a background thread writes them. They wait only
-    briefly for that thread, and raise no error of the stream.
+    """A wrapper of `sys.stdout` or `sys.stderr` that neither blocks nor raises the stream's errors.
 
-    If the queue overflows, the oldest lines are dropped. `dropped_line` is then called with a sentence that says how many,
-    and returns the line that is written in their place.
-    """
+    A background thread writes the lines from a bounded queue, and callers wait for it only briefly. If the queue overflows,
+    the oldest lines are dropped. `dropped_line` turns a sentence that says how many into the line that takes their
+    place."""
 
     def __init__(self, stream: TextIO, dropped_line: Callable[[str], str]) -> None:
         self.stream = stream
@@ -54,8 +52,7 @@ class QueuedStream:
         return getattr(self.stream, name)
 
     def write(self, text: str) -> int:
-        """Pass the complete lines of `text` to the background thread that writes them, and return the length of `text`.
-        Text after the last line break is kept until its line is complete, or until `flush` is called."""
+        """Queue the complete lines of `text`, and return its length. The rest waits for its line break, or for `flush`."""
         with self._changed:
             *lines, self._unfinished_line = (self._unfinished_line + text).split("\n")
             self._queue([f"{line}\n" for line in lines])
@@ -64,20 +61,18 @@ class QueuedStream:
         return len(text)
 
     def flush(self) -> None:
-        """Pass the unfinished line that earlier calls of `write` have left, if any, to the background thread that writes
-        the output. If the output is blocked, this returns before the text is written."""
+        """Queue the unfinished line, if any. If the output is blocked, return before it is written."""
         with self._changed:
             rest, self._unfinished_line = self._unfinished_line, ""
             self._queue([rest] if rest else [])
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until all queued lines are written. Return True if they are, and False if `timeout_s` seconds pass first."""
+        """Wait until all queued lines are written. Return False after `timeout_s`."""
         with self._changed:
             return self._changed.wait_for(self._is_idle, timeout_s)
 
     def end(self) -> None:
-        """Tell the background thread that writes this stream's output to end when it has written all queued lines. This
-        does not wait for it, and does not close the underlying stream."""
+        """Let the thread end once the queue is empty. Neither wait for that, nor close the stream."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -99,8 +94,7 @@ class QueuedStream:
             self.wait(WRITE_S)
 
     def _is_ready(self, timeout_ms: int | None) -> bool:
-        """Wait until a write to the underlying stream would not block, because it would succeed or fail at once. Return
-        False if `timeout_ms` passes first, and otherwise True. A timeout of None waits without limit."""
+        """Wait until a write would succeed or fail at once. Return False after `timeout_ms`; None means no limit."""
         poll = select.poll()
         try:
             poll.register(self.stream, select.POLLOUT)
@@ -129,8 +123,9 @@ class QueuedStream:
 
 
 def wait_for_output() -> bool:
-    """Wait for at most `EXIT_S` seconds until the lines that are queued for `sys.stdout` and `sys.stderr` (see
-    `QueuedStream`) are written, and return whether all are. Call this before `os._exit`, which would lose them."""
+    """Wait up to `EXIT_S` for the queued lines of both streams, and return whether all are written.
+
+    Call it before `os._exit`, which would lose them."""
     streams = [stream for stream in (sys.stdout, sys.stderr) if isinstance(stream, QueuedStream)]
     until = time.monotonic() + EXIT_S
     for stream in streams:
@@ -142,15 +137,11 @@ def wait_for_output() -> bool:
 def run_with_queued_output(
     main: Callable[[], int], out_line: Callable[[str], str], error_line: Callable[[str], str]
 ) -> int:
-    """Call `main` so that a blocked standard output or standard error cannot block it, and return the exit code that it
-    returns. During the call, `sys.stdout` and `sys.stderr` are `QueuedStream`s, which queue lines for a background thread.
+    """Call `main` with `QueuedStream`s as standard output and standard error, and return its exit code.
 
-    A full queue drops lines. `out_line` (for standard output) and `error_line` (for standard error) each turn a sentence
-    about such a loss into the line that is written in place of the dropped ones.
-
-    If `main` raises, the queues stay in place for the traceback. If output is still queued `EXIT_S` seconds after `main`
-    has ended, the process is ended with `os._exit`, because Python's own exit would wait for ever.
-    """
+    `out_line` and `error_line` are their `dropped_line` functions. If `main` raises, the queues stay in place for the
+    traceback. If output is still queued `EXIT_S` after `main` has ended, the process ends with `os._exit`, because Python's
+    own exit would wait for ever."""
     pairs = ((sys.stdout, out_line), (sys.stderr, error_line))
     out, errors = (stream and QueuedStream(stream, line) for stream, line in pairs)  # a closed descriptor gives None
     _replace_streams(out, errors)
@@ -171,8 +162,7 @@ def _exit_if_blocked(code: int) -> None:
 
 
 def _replace_streams(out: Any, errors: Any) -> None:
-    """Set `sys.stdout` to `out` and `sys.stderr` to `errors`. Also redirect the handlers of the `logging` module that write
-    to the old streams, because a user's program that runs a peer may have created some."""
+    """Replace both streams, also in the `logging` handlers that a program which runs a peer may have created."""
     if (logging := sys.modules.get("logging")) is not None:
         for logger in (logging.root, *logging.root.manager.loggerDict.values()):
             for handler in getattr(logger, "handlers", ()):

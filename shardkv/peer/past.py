@@ -1,4 +1,4 @@
-"""Keeps a peer's recent past, so that `shardkv inspect` can show states from before the last compaction.
+"""The recording of a peer's recent past, so that `shardkv inspect` can show states from before the last compaction.
 
 The piece of a flush (`shardkv.peer.past_format`) is written on the writer thread of state/, before the flush commits. So a
 killed peer leaves no gap. It is not synced, and no client waits for it.
@@ -34,7 +34,7 @@ FRAME_BYTES, FRAME_ITEMS = 256 << 10, 2048
 
 
 class PastKeeper:
-    """Writes the past of one peer, whose state machine has these `tables`, within `budget` bytes."""
+    """The writer of the past of one peer, whose state machine has these `tables`, within `budget` bytes."""
 
     def __init__(self, files: Files, tables: Sequence[str], budget: int) -> None:
         self.budget = budget
@@ -46,7 +46,7 @@ class PastKeeper:
         self._lock = threading.Lock()
 
     def attach(self, rsm: Rsm) -> None:
-        """Record its flushes. Call this before it applies an entry."""
+        """Record the flushes of `rsm`. Call this before it applies an entry."""
         self.trim()
         if isinstance(rsm.machine, GroupMachine) and not self.size_bytes:
             self._initial_copy = InitialCopy(self.budget // LARGE_COPY_SHARE)
@@ -60,7 +60,7 @@ class PastKeeper:
         return 0 if segments is None else segments.size_bytes
 
     def _room(self, needed_bytes: int = 0) -> tuple[Segments, int]:
-        """The files, and how large they may be now."""
+        """Return the files, and how large they may be now."""
         segments = self._segments = self._segments or Segments(self._files)
         return segments, min(self.budget, segments.size_bytes + self._files.free_bytes() - SPARE_BYTES - needed_bytes)
 
@@ -85,7 +85,7 @@ class PastKeeper:
             self.problem = self.problem or self._append(self._after(txn), begins=False)
 
     def _left_out(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> str:
-        """Why this flush is not to be recorded, or ""."""
+        """Say why this flush is not to be recorded, or ""."""
         try:
             copying = self._initial_copy and self._initial_copy.continues_after(txn, entries, changes)
         except StoreError as error:
@@ -93,7 +93,7 @@ class PastKeeper:
         return "the group is receiving its first shards" if copying else ""
 
     def _append(self, frames: Iterator[bytes], *, begins: bool) -> str:
-        """Returns the problem, if there is one."""
+        """Write frames of a piece; `begins` says that they are its first. Return why that has failed, or ""."""
         try:
             segments, room = self._room()
             if begins:
@@ -129,7 +129,8 @@ class PastKeeper:
 
 
 def _known_rows(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
-    """The usual case, so it runs no Python code for each row."""
+    """Yield the frames of rows whose old payloads are in memory. That is the usual case, so it runs no Python code for each
+    row."""
     size = sum(map(len, filter(None, payloads)))
     step = min(FRAME_ITEMS, 1 + len(keys) * FRAME_BYTES // (size + 1))
     for first in range(0, len(keys), step):
@@ -146,7 +147,7 @@ def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
 
 
 def _read_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | None]:
-    """The payloads of as many of these sorted keys as fit into a frame. A shard that arrives is a long run of new keys:
+    """Read the payloads of as many of these sorted keys as fit into a frame. A shard that arrives is a long run of new keys:
     one seek shows that none of them is stored."""
     payloads: list[bytes | None] = []
     size = 0
@@ -164,7 +165,7 @@ def _read_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | Non
 
 
 def _joined(frames: Iterator[bytes]) -> Iterator[bytes]:
-    """Small frames share one system call."""
+    """Join small frames, so that they share one system call."""
     some, size = [], 0
     for one in frames:
         some.append(one)

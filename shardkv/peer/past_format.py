@@ -27,15 +27,15 @@ from shardkv.store.records import prefix_stop
 from shardkv.store.segments import Files
 
 FOLDER = "past"
-"""Inside the peer's directory."""
+"""The folder of the past, inside the peer's directory."""
 _VERSION = 1
 _HEAD = struct.Struct(">BBII")
-"""Of a frame: version, kind, length and CRC of its payload."""
+"""The head of a frame: version, kind, length and CRC of its payload."""
 _GARBAGE_SCOPES = 4
 
 
 class Kind(IntEnum):
-    """Of a frame. A piece has them in this order."""
+    """The kind of a frame. A piece has them in this order."""
 
     BEGIN = 1
     ENTRIES = 2
@@ -44,7 +44,7 @@ class Kind(IntEnum):
 
 
 class Checkpoint(NamedTuple):
-    """Identifies a state that was stored: its position, the group's time there, and a digest."""
+    """The identity of a state that was stored: its position, the group's time there, and a digest."""
 
     at: LogId
     time_ms: int
@@ -52,8 +52,8 @@ class Checkpoint(NamedTuple):
 
 
 def checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
-    """That of the live slot of state/. Removing the rows of a deleted shard changes neither position nor state hash, so
-    the digest also covers how far that has come. Raises `StoreError`."""
+    """Compute the checkpoint of the live slot of state/. Removing the rows of a deleted shard changes neither position nor
+    state hash, so the digest also covers how far that has come. Raises `StoreError`."""
     applied, _, state_hash = read_applied(txn)
     parts: list[Any] = [state_hash, read_slot(txn)]
     for scope, _ in list(islice(txn.scan(GARBAGE, reverse=True), _GARBAGE_SCOPES)) if GARBAGE in tables else ():
@@ -78,7 +78,7 @@ class Piece(NamedTuple):
         return (loads_stored(payload) for its_kind, payload in self.frames if its_kind == kind)
 
     def entries(self) -> list[Entry]:
-        """The entries after `before`, up to `after`."""
+        """Return the entries after `before`, up to `after`."""
         found = [unpack_entry(one) for some in self._values(Kind.ENTRIES) for one in array(some)]
         first = self.before.at.index + 1
         if first + len(found) != self.after.at.index + 1 or any(one.index != n for n, one in enumerate(found, first)):
@@ -86,7 +86,8 @@ class Piece(NamedTuple):
         return found
 
     def rows(self) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
-        """A table, and some of its keys with their payloads at `before`. None means that the key did not exist."""
+        """Yield, frame by frame, a table and some of its keys with their payloads at `before`. None means that the key did
+        not exist."""
         for value in self._values(Kind.ROWS):
             table, keys, payloads = array(value, 3)
             types = {*map(type, array(keys))} | ({*map(type, array(payloads, len(keys)))} - {type(None)})
@@ -96,7 +97,7 @@ class Piece(NamedTuple):
 
 
 def pieces_before(files: Files, state: Checkpoint) -> Iterator[Piece]:
-    """The pieces that lead to this state without a gap, newest first. Raises `OSError`."""
+    """Yield the pieces that lead to this state without a gap, newest first. Raises `OSError`."""
     for number in reversed(files.sizes()):
         with suppress(FileNotFoundError):  # a running peer has deleted it
             for piece in reversed(list(_pieces(files.read(number)))):
@@ -106,7 +107,7 @@ def pieces_before(files: Files, state: Checkpoint) -> Iterator[Piece]:
 
 
 def corrupt_files(files: Files) -> Iterator[int]:
-    """The numbers of the files with a corrupt frame. Raises `OSError`."""
+    """Yield the numbers of the files with a corrupt frame. Raises `OSError`."""
     for number in files.sizes():
         with suppress(FileNotFoundError):
             if any(payload is None for _, payload in _frames(files.read(number))):
@@ -114,8 +115,8 @@ def corrupt_files(files: Files) -> Iterator[int]:
 
 
 def _frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
-    """The kind and payload of each frame; None for a corrupt one. A last frame that is cut off is left out: its peer may be
-    writing it, or was killed."""
+    """Yield the kind and payload of each frame; None for a corrupt one. A last frame that is cut off is left out: its peer
+    may be writing it, or was killed."""
     offset = 0
     while offset + _HEAD.size <= len(data):
         version, kind, length, crc = _HEAD.unpack_from(data, offset)
@@ -131,7 +132,7 @@ def _frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
 
 
 def _pieces(data: bytes) -> Iterator[Piece]:
-    """The undamaged pieces of one file."""
+    """Yield the undamaged pieces of one file."""
     frames: list[tuple[int, bytes]] = []
     for kind, payload in _frames(data):
         if payload is None:

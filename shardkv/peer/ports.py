@@ -14,12 +14,9 @@ from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN
 
 
 async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitable[None]], address: Address) -> Address:
-    """Start a server on `address` as a task in the nursery `tasks`, and return the address on which it really listens. The
-    server is the function `serve`, which is run by `tasks.start(serve, address)`.
+    """Start `serve(address)` in `tasks`, and return the address on which it really listens.
 
-    Raises `CannotListen` if the address cannot be used. `setting` is the name of the peer's setting that the address comes
-    from, and appears only in that error's message.
-    """
+    Raises `CannotListen`, whose message names `setting` as the source of the address."""
     try:
         bound: Address = await tasks.start(serve, address)
     except (OSError, UnicodeError) as error:  # the second for a name that no name server may be asked for
@@ -38,9 +35,9 @@ def _verifiers(secret: Token) -> list[bytes]:
 
 
 def access_of(settings: PeerSettings) -> Access | None:
-    """Return the access tokens that a peer with these `settings` accepts from the start, each with its role: the cluster's
-    secret for other peers, and the operator's token for administration. Return None if the cluster has no secret, so that
-    everybody may do everything."""
+    """Return the built-in tokens with their roles: the cluster's secret for peers, and the operator's token.
+
+    Return None if the cluster has no secret, so that everybody may do everything."""
     if settings.secret is None:
         return None
     peers = dict.fromkeys(_verifiers(settings.secret), Role.PEER)
@@ -48,9 +45,9 @@ def access_of(settings: PeerSettings) -> Access | None:
 
 
 def authors_of(settings: PeerSettings) -> dict[bytes, bytes] | None:
-    """Return the words by which log entries name a sender that has used a built-in access token, as a mapping from the
-    token's id to the word. The word is `PEER` for the cluster's secret and `OPERATOR` for the operator's token. Return None
-    if the peer's `settings` have no secret, so that no tokens are used."""
+    """Map the id of each built-in token to the word by which log entries name its holder: `PEER` or `OPERATOR`.
+
+    Return None if the cluster has no secret, and so uses no tokens."""
     if settings.secret is None:
         return None
     peers = dict.fromkeys(map(token_id, _verifiers(settings.secret)), PEER)

@@ -36,7 +36,7 @@ class Promises(NamedTuple):
 
     @classmethod
     def read(cls, log: ReadTxn) -> Promises:
-        """Read them. Raises `StoreError`."""
+        """Read the promises of a log/. Raises `StoreError`."""
         hard = read_hard(log)
         return cls(read_boot(log), hard.term, hard.vote, hard.highest)
 
@@ -135,7 +135,7 @@ def _promises(log: Path) -> Promises:
 
 
 def _promises_of_copies(directory: Path, copies: Sequence[Path]) -> list[Promises]:
-    """Read them. Raises `StoreError` unless they can be compared with those of the directory's log/."""
+    """Read the promises of each copy. Raises `StoreError` unless they can be compared with those of the directory's log/."""
     if any(_owner(copy / "log") != _owner(directory / "log") for copy in copies):
         raise StoreError("a copy is of another disk")
     return [_promises(copy / "log") for copy in copies]

@@ -99,12 +99,12 @@ def create_peer(
 
 
 def raft_config(settings: PeerSettings) -> RaftConfig:
-    """What the peer's Raft core runs with."""
+    """Return the configuration of the peer's Raft core, scaled to the timeouts in its settings."""
     return slowed(settings.config, settings.election_timeout_ms / ELECTION_MS, settings.heartbeat_ms / HEARTBEAT_MS)
 
 
 def health(node: Node, shortage: str = "") -> str:
-    """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
+    """Return "ok", or the first reason why the peer is limited. `shortage` is what the peer says about its own disk."""
     state = node.core.state
     comparison = node.comparison
     if state.forked:
@@ -442,7 +442,9 @@ class RaftReplica(Replica):
         await self.node.run()
 
     async def _ask_disk_ids(self, peer: int) -> list[Any]:
-        """Raises `FormatMismatch` if the member was created with another level: its entry 1 would differ from ours. Before
+        """Ask a member which disks it knows.
+
+        Raises `FormatMismatch` if the member was created with another level: its entry 1 would differ from ours. Before
         this peer has the list of all disks, no member is formed, so none can have raised its level."""
         settings = self.settings
         ask = partial(self.rpc.call, self.address_of(peer) or "", args=[], gid=settings.gid, timeout_s=ANSWER_S)

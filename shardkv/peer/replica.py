@@ -78,7 +78,7 @@ def die(name: str, on_event: Callable[[Event], None], error: BaseException) -> N
 
 
 def wall_ms() -> int:
-    """The time of day, in unix ms."""
+    """Return the time of day, in unix ms."""
     return time.time_ns() // 1_000_000
 
 
@@ -90,11 +90,11 @@ class Replica(ABC):
     engines: Sequence[PeerEngine]
     """Its databases. The last one is state/."""
     databases: OpenDatabases
-    """Tells whether the files of `engines` were deleted, and copies them."""
+    """The watch that tells whether the files of `engines` were deleted, and copies them."""
     writers: Sequence[tuple[PeerWriter, float]]
     """Their writers, each with the seconds that a commit may take. Clients wait for the first one."""
     envelopes: EnvelopeSink | None = None
-    """Takes the messages of the group's other peers."""
+    """The receiver of the messages of the group's other peers."""
     boot: int | None = None
     """How often the peer has started."""
 
@@ -103,14 +103,14 @@ class Replica(ABC):
         self.machine = machine
         self.on_event = on_event
         self.rpc = TcpRpcClient(settings.cluster, settings.routes, settings.secret)
-        """For all calls that the peer makes. The host opens it."""
+        """The client for all calls that the peer makes. The host opens it."""
         self.book = AddressBook(settings)
         self.removed = trio.Event()
         """Set when the peer finds that its group has removed it. Then it ends."""
         self.shortage = ""
         """How much disk space is left and what helps, while there is too little; otherwise ""."""
         self.scope = trio.CancelScope()
-        """Around all tasks of the peer."""
+        """The cancel scope around all tasks of the peer."""
         self.damage = ""
         """What is wrong with state/, if the replica has ended for that. The next one starts with an empty state/."""
         self.gone: list[str] = []
@@ -119,7 +119,7 @@ class Replica(ABC):
         """Set to end this replica normally. The next one opens the databases again, which shrinks them if that helps, and
         replaces lost lock files."""
         self.store_tokens: Callable[[], None] = lambda: None
-        """Set by the host, which knows them."""
+        """The function that writes the list of tokens again. The host sets it."""
         self._failures = Troubles(self.trouble)
         self._die = die
 
@@ -150,31 +150,32 @@ class Replica(ABC):
                 sync_file(self.settings.directory / name)
 
     def address_of(self, peer: int) -> str | None:
-        """Where a peer of the group is now."""
+        """Return where a peer of the group is now."""
         return self.book.peers.get(peer)
 
     def controllers(self) -> tuple[str, ...]:
-        """Where the controllers are now."""
+        """Return where the controllers are now."""
         return self.book.controllers
 
     def hears_all(self) -> bool:
-        """Whether it leads, and every other member is connected and answers its heartbeats."""
+        """Return whether this peer leads, and every other member is connected and answers its heartbeats."""
         return False
 
     @cached_property
     def to_controllers(self) -> ControllerCaller:
-        """For all calls that the peer makes to the controllers, so that each profits from what the others find out."""
+        """The one caller for all calls that the peer makes to the controllers, so that each profits from what the others
+        find out."""
         known = (*self.controllers(), *self.settings.controllers)  # new controllers may come to the old addresses
         caller = ControllerCaller(self.rpc, tuple(dict.fromkeys(known)), rng=SystemRandom())
         caller.peers = self._others
         return caller
 
     async def lag(self) -> str:
-        """Why it is not a voter that has caught up with its leader. Empty if it is."""
+        """Say why this peer is not a voter that has caught up with its leader. Empty if it is."""
         return ""
 
     def _others(self) -> list[tuple[int, str]]:
-        """Whom to ask where the controllers are, if they are silent."""
+        """List the peers to ask where the controllers are, if they are silent."""
         found, settings = self.members(), self.settings
         if found is None or found.membership.level < features.MEMBER_CHANGES:
             return []
@@ -183,18 +184,18 @@ class Replica(ABC):
     # --- what only a replica of a Raft group does --------------------------------------------------------------------
 
     def start_over(self, damage: str) -> bool:
-        """state/ is damaged: end this replica, so that the next one builds it again. False if that cannot be done."""
+        """End this replica, so that the next one rebuilds its damaged state/. Return False if that cannot be done."""
         return False
 
     def forked(self) -> str:
-        """How the group has contradicted its own history, if this replica has seen that; otherwise ""."""
+        """Describe the fork that this replica has seen; "" if it has seen none."""
         return ""
 
     def ask_to_shrink(self) -> None:  # noqa: B027
-        """Shrinking the files would free enough space."""
+        """Restart to shrink the files, if the replica may. The caller has found that this would free enough space."""
 
     def at_once(self, sink: RequestSink) -> RequestSink:
-        """`sink`, made to start the work on its requests without a delay."""
+        """Wrap `sink` so that it starts the work on its requests without a delay."""
         return sink
 
     def refusal(self, sender: Sender, request: bool) -> str:
@@ -206,11 +207,11 @@ class Replica(ABC):
         return ""
 
     def members(self) -> GroupMembers | None:
-        """The members of its group."""
+        """Return the members of its group; None for a kvsrv."""
         return None
 
     def use_port(self, port: TcpServer) -> None:  # noqa: B027
-        """Called before the port listens. The port needs the replica, so it is made later."""
+        """Connect the replica to its port, before that listens. The port needs the replica, so it is made later."""
 
     def transfer(self, to: int) -> bool:
         """Begin to hand over leadership. Returns whether it does."""
@@ -235,15 +236,15 @@ class Replica(ABC):
 
     @abstractmethod
     def reading(self) -> AbstractContextManager[ReadTxn]:
-        """The applied state."""
+        """Open a view of the applied state."""
 
     @abstractmethod
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """The hash of the state that `reading` has given."""
+        """Return the hash of the state that `reading` has given."""
 
     @abstractmethod
     def status(self) -> ReplicaStatus:
-        """Its part of the peer's status."""
+        """Return its part of the peer's status."""
 
     @abstractmethod
     async def run(self, tasks: trio.Nursery) -> None:

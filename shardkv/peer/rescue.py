@@ -31,13 +31,10 @@ RETRY_S = 2.0
 
 
 async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
-    """Save a peer's data after its database files were deleted or replaced while it ran, by copying the still open
-    databases into a new folder in its directory.
+    """Copy the open databases of a stopped replica, and then end the peer with a `StoreError` that says what happened.
 
-    `replica` holds the peer's databases, and must have stopped running. `gone` names the affected ones ("log" or "state").
-    The copy is tried until it succeeds, or the peer's whole directory is gone. Then this raises a `StoreError` that tells
-    the operator what has happened, and with which the peer ends.
-    """
+    `gone` names the databases that were deleted or replaced: "log" or "state". The copy is retried until it succeeds, or
+    the peer's whole directory is gone."""
     cause = f"files of {' and '.join(f'{name}/' for name in gone)} were deleted, moved or replaced while the peer ran"
     for writer, _ in replica.writers:
         writer.close()
@@ -55,12 +52,9 @@ async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
 
 
 async def _copy(replica: Replica, waiting: Waiting, cause: str) -> Path | None:
-    """Copy the open databases of `replica` into a new folder in the peer's directory, and try again until that succeeds.
-    Return the folder, or None if the peer's whole directory is gone.
+    """Retry the copy until it succeeds. Return its folder, or None if the peer's whole directory is gone.
 
-    `waiting` answers on the peer's ports meanwhile. After each failure it is given a new explanation for the operator,
-    which begins with `cause`, the sentence that says which files were lost.
-    """
+    After each failure, `waiting` gets a new reason. It begins with `cause`, which says which files were lost."""
     directory = replica.settings.directory
     await trio.sleep(FIRST_TRY_S)
     while True:

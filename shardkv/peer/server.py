@@ -64,7 +64,7 @@ _EXPIRE = own(encode_command(Expire()))
 
 
 class GroupServer:
-    """Handles the requests of one peer. `address_of` returns the address of a peer, for hints. `extra` takes the
+    """The handler of the requests of one peer. `address_of` returns the address of a peer, for hints. `extra` takes the
     methods that are not for the group: the calls about the peer, and those of the controllers. `authors` has the word that
     the log gets instead of a token's id (`shardkv.raftlog.authors`); it is None if nobody proves a token. For `log` see
     `shardkv.failures.contain`."""
@@ -100,7 +100,8 @@ class GroupServer:
         """The last two times at which that was a multiple of `BUSY_CALLS`."""
 
     def page_reply(self, reply: Any) -> Any:
-        """The reply for a page of a move or backup. If this peer is busy with clients, an OK asks the caller to rest."""
+        """Finish the reply for a page of a move or backup. If this peer is busy with clients, an OK asks the caller to
+        rest."""
         is_busy = self.group.time_ms() - self._served_ms[0] < BUSY_MS
         return [*items, 1] if is_busy and (items := reply_array(reply))[0] == _OK else reply
 
@@ -111,7 +112,9 @@ class GroupServer:
         return self.page_reply(reply)
 
     def _is_page(self, operation: Operation) -> bool:
-        """The reply of a session ends with its tick, and that of a user's state machine may be any bytes."""
+        """Return whether the operation belongs to a move, so that `page_reply` may extend its reply.
+
+        The reply of a session ends with its tick, and that of a user's state machine may be any bytes."""
         return not operation.client and self.machine.moves_shards(operation.command)
 
     def _count(self) -> None:
@@ -140,7 +143,7 @@ class GroupServer:
             self.extra(call)
 
     def _read(self, call: Call, now_ms: int) -> None:
-        """`now_ms` is when it came. It does not wait for keys that expire later, or a scan might never end."""
+        """Answer a read that came at `now_ms`. It does not wait for keys that expire later, or a scan might never end."""
 
         def read(view: ReadTxn) -> list[Any]:
             try:
@@ -241,7 +244,7 @@ class GroupServer:
             call.reply(error(Code.LATER))
 
     def _not_read(self, found: NotLeader | Unknown) -> list[Any]:
-        """The reply if nothing was read: the client may ask any peer again."""
+        """Return the reply if nothing was read: the client may ask any peer again."""
         return self.not_leader(found.leader if isinstance(found, NotLeader) else None)
 
     def _write(self, call: Call) -> None:
@@ -273,7 +276,7 @@ class GroupServer:
         self.group.submit(operation, reply, idempotent=call.method == _MOVE)
 
     def encode(self, outcome: OperationOutcome) -> Any:
-        """The reply for the outcome of a write."""
+        """Return the reply for the outcome of a write."""
         if isinstance(outcome, Applied):  # `match` takes five times as long
             return self.machine.for_client(outcome.reply)
         match outcome:
@@ -289,5 +292,5 @@ class GroupServer:
                 return error(Code.MAYBE, why)
 
     def not_leader(self, leader: int | None) -> list[Any]:
-        """The reply that sends a client to the leader, if the leader is known."""
+        """Return the reply that sends a client to the leader, if the leader is known."""
         return error(Code.NOT_LEADER, leader, None if leader is None else self.address_of(leader))

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 PAST_BYTES = 128 << 20
 
 FOUNDS = ("cluster", "group")
-"""With the first, a new shard group also makes the cluster's first configuration."""
+"""The values of `PeerSettings.found`. With "cluster", a new shard group also makes the cluster's first configuration."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +53,7 @@ class PeerSettings(Tuning):
     directory: Path
     listen: Address
     peers: Mapping[int, Address]
-    """The addresses of its whole group, itself included. So are the incarnations."""
+    """The addresses of its whole group, itself included. `incarnations` has the same keys."""
     incarnations: Mapping[int, int]
     controllers: tuple[str, ...] = ()
     """The addresses of the controllers."""
@@ -66,7 +66,7 @@ class PeerSettings(Tuning):
     admin: bytes = field(default=b"", repr=False)
     """The verifier of the operator's token, if there is one."""
     cert: Path | None = None
-    """For TLS."""
+    """The file of the peer's TLS certificate."""
     key: Path | None = None
     """The key of `cert`, if it is not in the same file."""
     metrics: Address | None = None
@@ -96,9 +96,9 @@ class PeerSettings(Tuning):
 
     # These are in no file. They come from the program that runs the peer.
     config: RaftConfig = field(default_factory=RaftConfig)
-    """Without what the file says: see `shardkv.peer.raft_replica.raft_config`."""
+    """The Raft configuration, before the file's timeouts are applied: see `shardkv.peer.raft_replica.raft_config`."""
     node_limits: NodeLimits | None = None
-    """None: the defaults."""
+    """The limits of the Raft node. None: the defaults."""
     failpoints: bool = False
     """Whether a call may set failpoints."""
     view_command: tuple[str, ...] = ()
@@ -111,7 +111,7 @@ class PeerSettings(Tuning):
     """False if the peer got its settings as options."""
 
     def lost_disk_advice(self) -> str:
-        """What the operator can do if this peer's log/ is lost."""
+        """Say what the operator can do if this peer's log/ is lost."""
         folder = (self.settings_folder or self.directory.parent) if self.has_file else None
         return lost_disk_advice(self.name, folder)
 
@@ -122,7 +122,7 @@ class PeerSettings(Tuning):
 
     @property
     def incarnation(self) -> int:
-        """That of the peer itself."""
+        """The incarnation of the peer itself."""
         return self.incarnations[self.peer]
 
     @property
@@ -141,11 +141,11 @@ class PeerSettings(Tuning):
         return Membership(tuple(Member(*one) for one in enumerate(self.origins))) if self.origins else self.membership
 
     def lowest_incarnation(self, peer: int) -> int:
-        """The lowest incarnation that this member can have."""
+        """Return the lowest incarnation that this member can have."""
         return min(self.origins, default=self.incarnations.get(peer, 0))
 
     def may_have(self, incarnation: int) -> bool:
-        """Whether the peer's first disk, or a replacement of it, can have this incarnation."""
+        """Return whether the peer's first disk, or a replacement of it, can have this incarnation."""
         return any(0 <= incarnation - first < NEAR for first in (self.incarnation, *self.origins))
 
     @property
@@ -168,19 +168,19 @@ class PeerSettings(Tuning):
         return Certificate(self.cert, self.key, self.ca)
 
     def stamp(self, kind: str) -> Stamp:
-        """The stamp of one of the peer's databases."""
+        """Return the stamp of one of the peer's databases."""
         from shardkv.store.stamp import Stamp
 
         return Stamp(kind, self.cluster, self.gid, self.peer, self.incarnation)
 
     def dialled(self) -> dict[int, Address]:
-        """Where this peer dials each peer of its group."""
+        """Return where this peer dials each peer of its group."""
         return {
             peer: parse_address(self.routes[text]) if (text := address_text(at)) in self.routes else at
             for peer, at in self.peers.items()
         }
 
     def address_of(self, peer: int) -> str | None:
-        """The address of a peer of the group."""
+        """Return the configured address of a peer of the group."""
         found = self.peers.get(peer)
         return None if found is None else address_text(found)

@@ -1,4 +1,6 @@
-"""A peer with a wrong `shards` in its settings would put keys into other shards than its group does. So it ends."""
+"""The check of a peer's number of shards.
+
+A peer with a wrong `shards` in its settings would put keys into other shards than its group does. So it ends."""
 
 from __future__ import annotations
 

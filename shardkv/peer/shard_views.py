@@ -40,14 +40,14 @@ VIEWS_MAX = 16
 
 
 def rows_page(view: ReadTxn, scope: bytes, after: bytes, max_bytes: int) -> list[Any]:
-    """[entries, last position, more]: the rows of a scope after a position, as a move sends them. No sessions."""
+    """Return [entries, last position, more]: the rows of a scope after a position, as a move sends them. No sessions."""
     entries, last = read_page(view, scope, after, max_bytes, with_sessions=False)
     return [entries, last or after, bool(entries) and last != ROW + (versioned.last_key(view, scope) or b"")]
 
 
 @dataclass(slots=True)
 class _View:
-    """`index` is the last entry that `txn` has. All peers have the same rows there."""
+    """An open view of a shard. `index` is the last entry that `txn` has. All peers have the same rows there."""
 
     shard: int
     record: ShardRecord

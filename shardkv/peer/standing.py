@@ -46,7 +46,7 @@ class Retired(CannotOpen):
 
 
 def refuse_if_retired(gid: int, directory: Path) -> None:
-    """Raises `Retired`."""
+    """Raise `Retired` if the peer's directory says that its group was given up."""
     if (directory / RETIRED_FILE).exists():
         raise Retired(gid)
 
@@ -59,7 +59,7 @@ class OwnPast(NamedTuple):
 
 
 def past_of(view: ReadTxn) -> OwnPast:
-    """That of a peer of a shard group, from its state."""
+    """Read the `OwnPast` of a peer of a shard group, from its state."""
     return OwnPast(stored_epoch(view), stored_shards(view) is not None)
 
 
@@ -69,7 +69,7 @@ def _age_of(reply: list[Any]) -> tuple[int, int]:
 
 
 class Standing:
-    """Asks the controllers for one peer. `me` is {its name: its address}. Without a `directory` nothing is stored."""
+    """One peer's standing with the controllers. `me` is {its name: its address}. Without a `directory` nothing is stored."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Standing:
         self._past = past
         self._directory = directory
         self.epoch = 0
-        """That of the last controllers that were believed."""
+        """The epoch of the last controllers that were believed."""
         if directory is not None:
             with suppress(OSError, ValueError):
                 self.epoch = int((directory / EPOCH_FILE).read_text(encoding="ascii"))

@@ -59,7 +59,7 @@ class Follower(NamedTuple):
 
 
 def failures_survived(voters: int, working: int) -> int:
-    """How many more voters may fail until those that work are no majority. Below 0 if they are none already."""
+    """Return how many more voters may fail until those that work are no majority. Below 0 if they are none already."""
     return working - (voters // 2 + 1)
 
 
@@ -67,9 +67,9 @@ class Levels(TypedDict):
     """What an upgrade needs to know."""
 
     version: str
-    """Of the peer's program."""
+    """The version of the peer's program."""
     level: int
-    """The group's, as far as the peer knows."""
+    """The group's feature level, as far as the peer knows."""
     level_max: int
     """The highest one that the program offers."""
 
@@ -96,7 +96,7 @@ class CertificateStatus(TypedDict):
 
 
 class PortStatus(TypedDict):
-    """Of the TCP port. The first three are of now, the counts after them are since the start."""
+    """The status of the TCP port. The first three keys are current values, and the counts after them are since the start."""
 
     connections: int
     clients: int
@@ -112,7 +112,7 @@ class PortStatus(TypedDict):
 
 
 class ScrubStatus(TypedDict):
-    """Of the check of the disk while the peer runs."""
+    """The status of the check of the disk while the peer runs."""
 
     records: int
     rounds: int
@@ -121,7 +121,7 @@ class ScrubStatus(TypedDict):
 
 
 class PastStatus(TypedDict):
-    """Of the recent past that the peer keeps (`shardkv.peer.past`)."""
+    """The status of the recent past that the peer keeps (`shardkv.peer.past`)."""
 
     bytes: int
     budget_bytes: int
@@ -168,7 +168,7 @@ class ReplicaStatus(TypedDict):
     followers: NotRequired[list[list[Any]]]
     """If it leads: what it knows of the other members, as `Follower`s."""
     election_timeout_ms: NotRequired[int]
-    """Only if its settings have another one than the default."""
+    """The election timeout, if it is not the default."""
     short_followers: NotRequired[list[int]]
     """The followers that have told this leader that they are short of space, if there are any."""
 
@@ -177,7 +177,7 @@ class HostStatus(TypedDict, total=False):
     """What the tasks beside the replica know."""
 
     controllers_unheard_s: float
-    """Since the controllers last told it the tokens, or since its start."""
+    """The time since the controllers last told it the tokens, or since its start."""
     refusal: str
     """Only while its calls to the controllers are refused, or its group denies its secret: why."""
     free_bytes: int
@@ -188,7 +188,7 @@ class BriefStatus(PeerInfo, ReplicaStatus, HostStatus):
     """The status without the keys that take time for each shard."""
 
     commits: int
-    """Of all its databases, since they were created. Each one costs two disk barriers."""
+    """The commits of all its databases, since they were created. Each one costs two disk barriers."""
     map_used_bytes: int
     """The size of state/."""
     commit_s: float
@@ -210,7 +210,7 @@ BEFORE_LEVELS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}
 
 
 def decode_status(reply: object) -> PeerStatus | None:
-    """The status that a peer of any release has sent. Keys of later releases are kept. None if it is no status."""
+    """Decode the status that a peer of any release has sent. Keys of later releases are kept. None if it is no status."""
     if not isinstance(reply, dict):
         return None
     status = {**BEFORE_LEVELS, **reply}
@@ -233,7 +233,7 @@ class EmptyPeer(NamedTuple):
 
 
 def empty_peer_in(reply: Any) -> EmptyPeer | None:
-    """None if the reply is not from such a peer."""
+    """Decode the refusal of a peer without a disk. Return None for any other reply."""
     match reply:
         case [
             Code.REFUSED,

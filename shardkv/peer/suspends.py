@@ -9,13 +9,13 @@ import trio
 
 
 def _suspended_s() -> float:
-    """For how long this machine was suspended, plus a constant. A pause between the two readings makes it too small.
+    """Return for how long this machine was suspended, plus a constant. A pause between the two readings makes it too small.
     Without a boot clock, as on macOS, it is CLOCK_MONOTONIC that goes on while Python's clock stands still."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) - time.monotonic()
 
 
 def clock_with_suspends() -> Callable[[], float]:
-    """Trio's clock, which may be a virtual one, plus the suspends that it leaves out. Any thread may read it."""
+    """Return Trio's clock, which may be a virtual one, plus the suspends that it leaves out. Any thread may read it."""
     running = trio.lowlevel.current_clock().current_time
     first = latest = max(_suspended_s() for _ in range(3))
 

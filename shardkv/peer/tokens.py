@@ -46,7 +46,7 @@ class Grant(NamedTuple):
 
 
 def checked_grant(value: Any) -> Grant:
-    """Raises `CodecError`."""
+    """Decode and check one stored token. Raises `CodecError`."""
     name, verifier, role, made_ms = array(value, 4)
     if type(name) is not str or not 0 < len(name) <= NAME_MAX or not name.isprintable():
         raise CodecError(f"the name of a token is 1 to {NAME_MAX} printable characters")
@@ -61,7 +61,7 @@ def checked_grant(value: Any) -> Grant:
 
 
 def checked_grants(value: Any) -> tuple[Grant, ...]:
-    """Raises `CodecError`."""
+    """Decode and check a list of stored tokens. Raises `CodecError`."""
     rows = array(value)
     if len(rows) > TOKENS_MAX:
         raise CodecError(f"{len(rows)} tokens; at most {TOKENS_MAX}")
@@ -69,12 +69,12 @@ def checked_grants(value: Any) -> tuple[Grant, ...]:
 
 
 def grants_of(reply: Reply) -> tuple[Grant, ...]:
-    """The OK reply to TOKENS. Raises `CodecError`."""
+    """Decode the OK reply to TOKENS. Raises `CodecError`."""
     return checked_grants(reply.fields[0])
 
 
 class TokenWatch:
-    """Keeps one peer's list of tokens up to date. Calls `changed` after each change."""
+    """The task that keeps one peer's list of tokens up to date. It calls `changed` after each change."""
 
     def __init__(self, access: Access, standing: Standing, directory: Path, changed: Callable[[], None]) -> None:
         self._access = access
@@ -85,7 +85,7 @@ class TokenWatch:
         self._heard = trio.current_time()
 
     def unheard_s(self) -> float:
-        """How old the list may be: the time since the controllers last told it, or since the start."""
+        """Return how old the list may be: the time since the controllers last told it, or since the start."""
         return trio.current_time() - self._heard
 
     async def run(

@@ -32,7 +32,7 @@ EMPTY = "its directory is empty"
 
 
 class Waiting:
-    """Tells the peer's log, its callers and its monitors why the peer does not serve.
+    """A stand-in that tells the peer's log, its callers and its monitors why the peer does not serve.
 
     `on_event` writes to the log. `is_rescuing` is True for a peer that saves its deleted files, and False for an empty
     one."""
@@ -103,7 +103,7 @@ class Waiting:
             request.reply(self._refusal())
 
     def _refusal(self) -> list[Any]:
-        """The reply that says why the peer waits, and which peer it is."""
+        """Return the reply that says why the peer waits, and which peer it is."""
         settings = self._settings
         peers = [address_text(at) for at in settings.peers.values()]
         identity = [settings.cluster.hex(), settings.gid, settings.peer, peers, list(settings.controllers), self.nonce]

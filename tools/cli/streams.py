@@ -110,7 +110,7 @@ def _given_tokens() -> str:
 
 
 def allow_key(argument: str) -> None:
-    """This argument is a key, such as a SHA-256, so errors may show it. It stays hidden if it is also known as a token."""
+    """Let errors show an argument that is a key, such as a SHA-256. It stays hidden if it is also known as a token."""
     if isinstance(sys.stderr, _Text):
         for digits in LIKE_A_TOKEN.findall(argument):
             sys.stderr.secrets = sys.stderr.secrets.replace(digits.lower(), "", 1)

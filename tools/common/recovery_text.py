@@ -40,7 +40,7 @@ def backup_source(began_ms: int) -> str:
 
 
 def part(shards: Collection[int], source: str) -> str:
-    """These shards come from the source with this name."""
+    """Say that these shards come from the source with this name."""
     more = f" and {len(shards) - _NAMED}{_MORE}" if len(shards) > _NAMED else ""
     return f"shard{'s' if len(shards) != 1 else ''} {', '.join(map(str, sorted(shards)[:_NAMED]))}{more}{_FROM}{source}"
 

@@ -11,7 +11,7 @@ import trio
 
 
 class UnknownTrio(RuntimeError):
-    """This release of Trio lacks the private names."""
+    """The installed release of Trio lacks the private names."""
 
 
 @contextmanager

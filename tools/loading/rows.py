@@ -24,7 +24,7 @@ class Notes:
     def __init__(self) -> None:
         self._found: dict[str, list[int]] = {}
         self.muted: set[str] = set()
-        """These are counted, but not reported."""
+        """The notes that are counted, but not reported."""
 
     def add(self, line: int, text: str) -> None:
         """Count one case."""

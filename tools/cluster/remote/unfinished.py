@@ -97,7 +97,7 @@ class Step(NamedTuple):
 
 
 def unfinished(now: Situation) -> list[Step]:
-    """What is unfinished, in the order in which it should be done. Later steps may show only when these are done."""
+    """List what is unfinished, in the order in which it should be done. Later steps may show only when these are done."""
     steps = []
     if now.returned:
         peers = ", ".join(sorted(f"{name} at {address}" for address, name in now.returned.items()))
