@@ -47,7 +47,7 @@ def boot_clock() -> float:
 
 
 class Hardware:
-    """That of a real machine."""
+    """The hardware of a real machine."""
 
     def __init__(self) -> None:
         self.clock: Callable[[], float] = boot_clock

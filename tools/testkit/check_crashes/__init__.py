@@ -1,5 +1,9 @@
 """`check_crashes`, and its engine for `folder=`: record a real process, and check each disk state in a new fork.
 
+The *action* is the user's function that gets the faults, and the *check* the one that verifies its files afterwards. A
+*state* is what a fault leaves of the files. A *sweep* tries one kind of fault at many points of the action, and checks
+each state.
+
 entry      `check_crashes`. Without a folder it calls `testkit.world.one_call`.
 report     tries each kind of fault, and writes the summary and the report
 sweeps     the search of each kind: states from one recording, or a new run for each fault

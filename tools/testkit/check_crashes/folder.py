@@ -29,7 +29,7 @@ class Entry(NamedTuple):
     inode: int
     mode: int | None = None
     times_ns: tuple[int, int] | None = None
-    """These are the times of the file's last access and last change, in nanoseconds."""
+    """The times of the file's last access and last change, in nanoseconds."""
 
 
 Tree = dict[str, Entry]
@@ -105,8 +105,7 @@ def _put_back(folder: Path, aside: Path, before: Tree, mode: int) -> None:
 
 
 class _Terminated(BaseException):
-    """This exception is raised when SIGTERM or SIGHUP arrives, so that the user's folder is restored before the process
-    ends."""
+    """Raised on SIGTERM or SIGHUP, so that the user's folder is restored before the process ends."""
 
 
 def _terminate(number: int, _: object) -> None:

@@ -35,7 +35,7 @@ MOST_WRITTEN_BYTES = 32 << 20
 HANGS = "hangs"
 """The cause of a failure by the timeout."""
 DIES = "dies"
-"""This is the cause that is recorded for a failure in which the forked process has ended without a result."""
+"""The cause that is recorded if a fork ends without a result."""
 _PR_SET_PDEATHSIG = 1
 _prctl = ctypes.CDLL(None).prctl
 

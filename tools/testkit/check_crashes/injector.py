@@ -1,5 +1,7 @@
-"""This module injects one fault, SIGINT or a full disk, into one run of the program under test. The program runs in a
-forked process, and the fault happens at a chosen system call or buffered write on a file in the tested folder."""
+"""Injection of one fault, SIGINT or a full disk, into one run of the program.
+
+The program runs in a fork. The fault happens at a chosen system call or buffered write on a file in the tested folder.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +51,14 @@ _ON_PATHS = {
     "symlink": ("link", None, 1),
     "symlinkat": ("link", 1, 2),
 }
-"""This describes each system call that takes a path: its name in reports, and the positions of the directory descriptor (or
-None) and of the path among its arguments."""
+"""For each system call that takes a path: its name in reports, and the positions of the directory descriptor (or None) and
+of the path among its arguments."""
 _AT_FDCWD = -100
 _ARMED, _STRUCK = 0, 1
 
 
 class FileCall(NamedTuple):
-    """This describes one system call that the program under test has made on a file in the tested folder.
+    """One system call of the program on a file in the tested folder.
 
     `needs_space` is true if a full disk can make the call fail. `position` is the length that the recorded trace of system
     calls had at that moment; it locates the call in the trace.
@@ -77,17 +79,19 @@ class FileCall(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """This describes one fault to inject into the program under test, at one of its system calls on files. `kind` is
-    "interrupt" (SIGINT, as from Ctrl-C) or "disk-full". `number` selects the file call at which it happens, counted from 0
-    among the calls that this kind of fault can affect."""
+    """One fault to inject at a file call.
+
+    `kind` is "interrupt" (SIGINT) or "disk-full". `number` selects the call, counted from 0 among those that this kind can
+    affect.
+    """
 
     kind: str
     number: int
     is_short: bool = False
     """If this is true, the chosen write stores only the first half of its bytes."""
     fails: str = ""
-    """This says which calls fail with ENOSPC: one ("once"), all later ones too ("from then on"), or none (""). After a
-    short write, "once" means the next write to the same file."""
+    """The calls that fail with ENOSPC: one ("once"), all later ones too ("from then on"), or none (""). After a short
+    write, "once" means the next write to the same file."""
     point: WritePoint | None = None
     """The buffered write at which an interrupt strikes. `number` is then unused."""
 

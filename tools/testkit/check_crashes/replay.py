@@ -235,8 +235,10 @@ class Replay:
 
 
 class KillReplay(Replay):
-    """This replays a recording to build the files as a kill leaves them: no finished call is lost, but the next write may
-    be partial. A *state* is the number of bytes of that write that were stored, or None."""
+    """A replay that builds the files as a kill leaves them: no finished call is lost, but the next write may be partial.
+
+    Here a state is the number of bytes of that write that were stored, or None.
+    """
 
     def __init__(self, watcher: Watcher, owed: Owed, gaps: set[str]) -> None:
         super().__init__(watcher, owed, set())  # the limits of the disk model do not matter here

@@ -1,5 +1,4 @@
-"""This module runs the sweeps of one call of `check_crashes` with a folder, and writes their summary and the report of
-failures."""
+"""The run of all sweeps of one `check_crashes` with a folder, with its summary and its report of failures."""
 
 from __future__ import annotations
 
@@ -18,8 +17,7 @@ KINDS: dict[str, tuple[type[Sweep], str]] = {
     "interrupt": (InterruptSweep, "an interrupt (Ctrl-C)"),
     "disk-full": (FaultSweep, "a full disk"),
 }
-"""This gives, for each kind of fault, the class that searches for failures with it, and the words by which a report names
-it."""
+"""For each kind of fault: the class of its sweep, and its name in reports."""
 
 
 def judge(trial: Trial, kinds: tuple[str, ...]) -> str:

@@ -1,5 +1,4 @@
-"""This module lets a test intercept and answer the file calls of a forked process, through seccomp's user notification
-(`man 2 seccomp_unotify`).
+"""Interception of a fork's file calls, which the test then answers (`man 2 seccomp_unotify`).
 
 strace can inject errors too, but it counts the calls of each thread apart, cannot select a folder, and cannot cut a write
 short. A seccomp filter needs no privileges, and all threads and children inherit it.
@@ -71,8 +70,7 @@ _MACHINES = {
     "aarch64": (0xC00000B7, 277, _GENERIC),
     "riscv64": (0xC00000F3, 277, _GENERIC),
 }
-"""This gives, for each processor, its `AUDIT_ARCH` value, the number of the system call `seccomp`, and the numbers of the
-system calls on files."""
+"""For each processor: its `AUDIT_ARCH` value, the number of the system call `seccomp`, and those of the file calls."""
 _ARCH, _SECCOMP, _NUMBERS = _MACHINES.get(os.uname().machine, (0, 0, {}))
 _NAMES = {number: name for name, number in _NUMBERS.items()}
 _PIDFD_OPEN, _PIDFD_GETFD, _PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER = 434, 438, 38, 1
@@ -115,7 +113,7 @@ def install_filter() -> int:
 
 
 class Request(NamedTuple):
-    """This is an intercepted system call of another process. The calling thread is blocked until `answer` is called."""
+    """An intercepted system call of another process. The calling thread is blocked until `answer` is called."""
 
     listener: int
     id: int

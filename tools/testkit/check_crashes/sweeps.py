@@ -1,5 +1,4 @@
-"""This module has the sweeps of `check_crashes`. A sweep tries one kind of fault at many points of the user's action, and
-runs the user's check on the files that each fault leaves.
+"""The sweep of each kind of fault.
 
 Each sweep may try `runs` states of the files, and as many again for faults during the program's recovery.
 """
@@ -34,11 +33,10 @@ ESCAPES_AT_EXIT = "an atexit handler changed something outside of the folder, wh
 
 
 class FailedState(NamedTuple):
-    """This describes one state of the files in which the user's check fails: the failure, the file calls that led to it,
-    and the files (`tree`). Among failures with the same cause, the report shows the one with the smallest `size`.
+    """A state in which the check fails: the failure, the file calls that led to it, and the files (`tree`).
 
-    The check is the user's function that verifies the program's files after a fault. `size` is a sort key that puts simpler
-    failures first: those that lose less, and then the earlier ones.
+    Among failures with the same cause, the report shows the one with the smallest `size`. That sort key puts first those
+    that lose less, and then the earlier ones.
     """
 
     size: tuple[int, int]
@@ -48,11 +46,9 @@ class FailedState(NamedTuple):
 
 
 class Sweep(ABC):
-    """A sweep tries one kind of fault at many points of the user's program, and collects the failures of the user's check.
-    Subclasses say how the faults are produced.
+    """The base of all sweeps, which collects the failures of the check. Subclasses produce the faults.
 
-    The check is the user's function that verifies the program's files after a fault. `trial` holds the user's functions and
-    runs them, and `kind` names the kind of fault, such as "kill".
+    `trial` runs the user's functions, and `kind` names the kind of fault, such as "kill".
     """
 
     unit = "disk state"
@@ -66,8 +62,8 @@ class Sweep(ABC):
         self._recoveries = 0
         """How many recoveries got a second fault."""
         self._passed: list[Callable[[], tuple[State, list[str]]]] = []
-        """These are the states that have passed the check, from which a recovery can be run with a second fault. Each
-        function builds one state, and returns it with the file calls that led to it."""
+        """The states that have passed the check, from which a recovery can be run with a second fault. Each function builds
+        one state, and returns it with the file calls that led to it."""
 
     @abstractmethod
     def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
@@ -125,9 +121,8 @@ class Sweep(ABC):
         return not self._is_sample and not self._gaps
 
     def summary(self, remarks: list[str]) -> str:
-        """Return one line for the user that says how many faults (states of the files, or runs of the program) were tried,
-        after how many the user's check failed, and what was left out. `remarks` are further phrases to include in the
-        line."""
+        """Return one line that says how many states or runs were tried, in how many the check failed, and what was left
+        out. It includes the `remarks`."""
         extent = "all " if self.is_whole else "a sample of " if self._is_sample else ""
         tried = f"{extent}{self._count} {self.unit}{'' if self._count == 1 else 's'}"
         if self._has_threads:
@@ -146,8 +141,7 @@ class Sweep(ABC):
 
 
 class PowerCutSweep(Sweep):
-    """This sweep tests power cuts. From one recording of the program, it builds the states in which a power cut can leave
-    the files."""
+    """A sweep of the states that a power cut can leave, built from one recording."""
 
     replay: type[Replay] = Replay
 
@@ -197,16 +191,16 @@ class PowerCutSweep(Sweep):
 
 
 class KillSweep(PowerCutSweep):
-    """This sweep tests what happens if the program's process is killed. From one recording of the program, it builds the
-    states in which a kill can leave the files. Unlike after a power cut, every finished system call has kept its effect,
-    even without an fsync."""
+    """A sweep of the states that a kill can leave, built from one recording.
+
+    Every finished system call keeps its effect, even without an fsync.
+    """
 
     replay = KillReplay
 
 
 class FaultSweep(Sweep):
-    """This sweep tests interrupts and full disks. It runs the program again for each fault, so that the program's own error
-    handlers run."""
+    """A sweep of interrupts or full disks. It runs the program again for each fault, so that its error handlers run."""
 
     unit = "run"
 

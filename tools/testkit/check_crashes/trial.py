@@ -54,8 +54,10 @@ Marker = Callable[[str], None]
 
 
 class State(NamedTuple):
-    """This is what a fault has left: the files (`tree`), and what the program had promised by then (`owed`). The program
-    had acknowledged the first `owed.acknowledged` of the `values`."""
+    """The files that a fault has left (`tree`), and what the program had promised by then (`owed`).
+
+    The program had acknowledged the first `owed.acknowledged` of the `values`.
+    """
 
     tree: Tree
     owed: Owed
@@ -64,7 +66,7 @@ class State(NamedTuple):
 
 @dataclass
 class Run:
-    """This is the record of one run of the user's action, or of the user's recovery function. `who` says which of the two."""
+    """The record of one run of the action or of the recovery. `who` says which of the two."""
 
     who: str
     start: State
@@ -72,14 +74,14 @@ class Run:
     values: list[object]
     injector: Injector | None
     changed: list[int] = field(default_factory=list)
-    """This lists which of the variables that the user's check uses were changed by the run."""
+    """The variables that the check uses and the run has changed."""
     times: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """These are the access and change times of the files after the user's `setup`, by path."""
+    """The access and change times of the files after `setup`, by path."""
     gaps: set[str] = field(default_factory=set)
     bounds: list[str] = field(default_factory=list)
     """Remarks on the buffered writes that got no point."""
     ending: str = ""
-    """This says how the run has ended after an injected fault. It is empty if the function returned normally."""
+    """How the run has ended after an injected fault. Empty if the function returned normally."""
     hang: Failure | None = None
 
     @property
@@ -94,7 +96,7 @@ class Run:
 
 
 class _Probe(NamedTuple):
-    """This gives a forked process access to its own recording: the trace's path, and a file for writing marks into it."""
+    """A fork's access to its own recording: the trace's path, and a file for writing marks into it."""
 
     trace: Path
     marks: BinaryIO

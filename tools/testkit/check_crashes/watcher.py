@@ -74,7 +74,7 @@ class Watcher(_Watcher):
         self.lines: dict[int, str] = {}
         """By call."""
         self.positions: dict[int, int] = {}
-        """This maps the number of each system call to the offset at which it begins in the trace file."""
+        """The offset at which each system call begins in the trace file, by the call's number."""
         self.threads: set[int] = set()
         """Those that have made steps since `READY`."""
         self.notes: dict[str, None] = {}

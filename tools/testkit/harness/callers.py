@@ -1,4 +1,4 @@
-"""This module has the special clients of the controllers that `Cluster.controller_client` gives to a test."""
+"""The clients that `Cluster.controller_client` gives to a test."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from shardkv.tools.testkit.harness.awaits import need_trio
 
 
 class _OneController(ControllerCaller):
-    """This caller sends every request to the one controller that it was given. It ignores what replies say about the leader
-    or about other controllers."""
+    """A caller that sends every request to one controller, whatever replies say about the leader or other controllers."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in ("addresses", "likely_leader") or name not in vars(self):
@@ -32,8 +31,7 @@ def client_of_one(rpc: RpcClient, address: str, rng: Random) -> ControllerClient
 
 
 class ConnectsForEachCall(ControllerClient):
-    """This client of the controllers opens a new connection for each call, so it needs no `async with` and works in any
-    event loop.
+    """A client of the controllers that connects for each call, so it needs no `async with` and works in any event loop.
 
     `manifest()` returns the cluster's present settings, with the controllers' addresses. The client remembers which
     controller has answered last, and asks that one first. With `only`, it asks only the controller at that address.

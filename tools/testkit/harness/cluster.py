@@ -1,4 +1,4 @@
-"""This module defines `Cluster`: the faults that a test can inject into a cluster, and the conditions that it can wait for.
+"""`Cluster`: the faults that a test can inject, and the conditions that it can wait for.
 
 Each call is checked here, so that real and simulated peers accept and refuse the same calls.
 """
@@ -57,18 +57,17 @@ class Cluster(ABC):
         self._cuts = Cuts()
         self._disk_faults: dict[str, DiskFaults] = {}
         self._failing: dict[str, Callable[[], bool]] = {}
-        """This has a function for each peer with an active `disk_error`. The function tells whether a commit of that peer
-        has failed yet."""
+        """For each peer with an active `disk_error`, a function that tells whether one of its commits has failed yet."""
         self._adding: dict[int, trio.Lock] = {}
         self._service = True
-        """This is true if the peers of group 0 run the controllers' service, and false if they only store data."""
+        """Whether the peers of group 0 run the controllers' service. Otherwise they only store data."""
         self._has_ended = False
         self._removed: set[str] = set()
         """The peers that `remove_peer` has removed."""
         self._settling = 0
         """The number of `settle` calls that wait now. Meanwhile a workload begins no change of the configuration."""
         self._awaited: set[tuple[str, str]] = set()
-        """This holds the peer's name and the crash point of each `crash_at` block that is open now."""
+        """The peer's name and the crash point of each open `crash_at` block."""
 
     @abstractmethod
     def addresses(self, gid: int | None = None) -> dict[str, str]:
@@ -733,25 +732,25 @@ class Cluster(ABC):
 
     @abstractmethod
     def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
-        """Return an async context manager during whose block the peer `name` crashes when it reaches the named `point` in
-        its code for the `occurrence`-th time. It gives a `Trap`, which tells whether the crash has happened. If it has,
-        the peer has exited by the time that the block is left."""
+        """Return an async context manager in whose block the peer crashes at `point`, the `occurrence`-th time.
+
+        Its `Trap` tells whether the crash has happened. If it has, the peer has exited when the block is left.
+        """
 
     @abstractmethod
     def _cut(self, cuts: Cuts) -> None:
-        """Replace all faults of the network by `cuts`, which says which peers are cut off from each other and which links
-        are slow. Implementations also keep the value in `self._cuts`."""
+        """Replace all faults of the network by `cuts`, and keep them in `self._cuts`."""
 
     @abstractmethod
     def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
-        """Replace all faults of the peers' disks by `faults`, which says for each peer's name whether its disk is slow,
-        full or failing. The faults stay in force when a peer restarts. Implementations also keep the value in
-        `self._disk_faults`."""
+        """Replace all faults of the disks by `faults`, by peer name, and keep them in `self._disk_faults`.
+
+        They stay in force when a peer restarts.
+        """
 
     @abstractmethod
     def _watch_disk_error(self, name: str) -> Callable[[], bool]:
-        """Begin to watch the disk of the peer `name` for writes that fail because the test has called `disk_error`.
-        Returns a function that tells whether such a write has happened since the watch began."""
+        """Return a function that tells whether `disk_error` has made a write of the peer fail since this call."""
 
     @abstractmethod
     def _has_disk(self, name: str) -> bool: ...

@@ -1,5 +1,4 @@
-"""This module lists the named points in a peer's code at which a test can crash it, and words the reasons why a peer is
-down."""
+"""The names of the crash points, and the wording of the reasons why a peer is down."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ REACH_S = 10.0
 """When a block of `crash_at` ends, the peer has this many seconds left to reach its crash point."""
 LOOK_S = 0.01
 OCCURRENCE_MAX = 999_999_999
-"""This is the largest `occurrence` that `crash_at` accepts, because a failpoint's setting cannot express a larger count."""
+"""The largest `occurrence` that `crash_at` accepts: a failpoint's setting cannot express a larger count."""
 
 KILLED, STOPPED, POWER_CUT = "the test killed it", "the test stopped it", "the test cut its power"
 REMOVED = "the test removed it from its group"

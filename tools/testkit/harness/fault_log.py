@@ -1,5 +1,4 @@
-"""This module records the faults that a test injects, and finds those that had no effect, for example for lack of an
-`await`."""
+"""The record of a test's faults and mistakes."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ T = TypeVar("T")
 
 
 class TimedLines(list[str]):
-    """This list of lines also keeps, in `times_ms`, when each line was appended. A line that is replaced keeps its time."""
+    """A list of lines that keeps, in `times_ms`, when each was appended. A line that is replaced keeps its time."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,24 +39,21 @@ class FaultLog:
     def __init__(self, *, strict: bool = False) -> None:
         self.strict = strict
         self.lines = TimedLines()
-        """These lines say what the test has done to its peers, in order."""
+        """What the test has done to its peers, in order."""
         self.events: list[tuple[int, str, str]] = []
-        """These are further events for the timeline of a failed test. Each has the wall time in ms, the name of the peer or
-        client, and the text."""
+        """Further events for the timeline of a failed test: the wall time in ms, the peer or client, and the text."""
         self.remarks: list[str] = []
-        """These sentences are printed in the summary of the test, whether it passes or fails."""
+        """Sentences for the summary of the test, whether it passes or fails."""
         self.checks: list[Callable[[], Iterable[str]]] = []
-        """These functions are called at the end of the test. Each returns a sentence for every fault that had no effect,
-        and reports a fault only once."""
+        """Functions to call at the end of the test. Each returns a sentence for every fault that had no effect, and reports
+        a fault only once."""
         self.missed: list[str] = []
-        """These are mistakes that could not be raised at the place where they were noticed. `at_end` reports them."""
+        """Mistakes that could not be raised where they were noticed. `at_end` reports them."""
         self._blocks: dict[object, str] = {}
         self.awaits = ForgottenAwaits(self.missed.append)
 
     def tell(self, mistakes: Iterable[str]) -> None:
-        """Report mistakes in a test's use of its cluster, such as an injected fault that had no effect. Each mistake is
-        one sentence. If there are any, this raises `WrongCall` if the log was created with `strict=True`, and issues a
-        warning otherwise."""
+        """Report the mistakes, if any, one sentence each: raise `WrongCall` if the log is strict, and warn otherwise."""
         __tracebackhide__ = True
         if (text := "\n".join(mistakes)) and self.strict:
             raise WrongCall(text)
@@ -65,9 +61,10 @@ class FaultLog:
             warnings.warn(text, stacklevel=2)
 
     def at_end(self) -> list[str]:
-        """Return the test's mistakes that have not been reported yet, one sentence each. A mistake is a fault that had no
-        effect, for example because the test forgot `await` or `async with`. Call this when the test has ended, because
-        only then is it certain that a call will never be awaited or a block never entered."""
+        """Return the mistakes that have not been reported yet, one sentence each.
+
+        Call it when the test has ended: only then is it certain that a call will never be awaited or a block never entered.
+        """
         mistakes = [*self.missed, *self._blocks.values()]
         self.missed.clear()
         self._blocks.clear()

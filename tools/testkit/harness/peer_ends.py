@@ -1,5 +1,4 @@
-"""This module reads the log file of a real peer to find out when it exited without the test's order, and whether a bug was
-the cause."""
+"""The exits of a real peer that the test has not ordered, and their causes, as the peer's log file shows them."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from shardkv.tools.testkit.harness.crash_points import STOPPED, crashed_at
 
 
 class PeerEnd(NamedTuple):
-    """This describes one exit of a peer: when it happened and why.
+    """One exit of a peer: when it happened and why.
 
     `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test had
     set.
@@ -28,8 +27,9 @@ class PeerEnd(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """This holds the part of a peer's log file that one process wrote, from its start until the peer's next start.
-    `events` are the structured lines, and `text` the other lines, such as those of a traceback.
+    """The part of a peer's log file that one process wrote, from its start until the peer's next start.
+
+    `events` are the structured lines, and `text` the others, such as those of a traceback.
 
     `after` and `upto` are byte offsets that match this part to a process that the test has started. When that process was
     started, the file's size was above `after` and at most `upto`.

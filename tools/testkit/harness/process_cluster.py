@@ -1,4 +1,4 @@
-"""This module defines `ProcessCluster`, which runs a cluster of real processes on this machine for the duration of a test."""
+"""`ProcessCluster`: a cluster of real processes on this machine, for the duration of a test."""
 
 from __future__ import annotations
 
@@ -91,13 +91,12 @@ class ProcessCluster(Cluster):
         self._turn = trio.Lock()
         self._traps: list[ProcessTrap] = []
         self._ended_by_test: dict[tuple[str, int], str] = {}
-        """This says how the test has ended each process. A key is the peer's name and the size of its log file when that
-        process was started."""
+        """How the test has ended each process, by the peer's name and the size of its log file at that process's start."""
         self._down_at_end: dict[str, str] | None = None
         self.folder = self._local.folder
-        """This is the cluster's directory. Pass it to the option `--dir` of a `shardkv` command."""
+        """The cluster's directory. Pass it to the option `--dir` of a `shardkv` command."""
         self.layout = Layout(**layout_fields(layout))
-        """This is the `Layout` that the cluster was created with. Pass it to `up` to start the peers that are down."""
+        """The `Layout` that the cluster was created with. Pass it to `up` to start the peers that are down."""
 
     @property
     def controllers(self) -> list[str]:

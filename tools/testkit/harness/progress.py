@@ -1,4 +1,4 @@
-"""This module describes how far each peer of a test's cluster has got with its log, and finds the leader of a group."""
+"""Each peer's progress with its log, and the search for a group's leader."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shardkv.tools.inspect.ask.reader import Unreadable
 
 
 class Progress(NamedTuple):
-    """This is the Raft role, the term and the log positions of one peer at one moment.
+    """The Raft role, the term and the log positions of one peer at one moment.
 
     `commit` is the index of the last committed entry, `snapshot` that of the last entry whose effect is in the stored
     state, and `last` that of the log's last entry. `voters` are the names of the voters of the peer's group.
@@ -25,8 +25,7 @@ class Progress(NamedTuple):
     recovering: bool = False
     voters: tuple[str, ...] = ()
     no_space: tuple[str, ...] = ()
-    """These are the names of the peers that this peer knows to be short of disk space: itself, and its followers if it
-    leads."""
+    """The peers that this peer knows to be short of disk space, by name: itself, and its followers if it leads."""
 
     def __str__(self) -> str:
         role = f"recovering {self.role}" if self.recovering else self.role

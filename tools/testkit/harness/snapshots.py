@@ -1,4 +1,4 @@
-"""This module makes the peers of a group write a snapshot and compact their logs now, for tests and the demo."""
+"""Snapshots and log compaction on demand, for tests and the demo."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""This module reads from a controller's directory which configuration the controller would recover at its next start."""
+"""The configuration that a controller would recover at its next start, read from its directory."""
 
 from __future__ import annotations
 

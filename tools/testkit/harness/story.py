@@ -1,5 +1,4 @@
-"""This module builds the timeline in the report of a failed test: the events on the peers' disks, merged with the test's
-own."""
+"""The timeline in the report of a failed test: the events on the peers' disks, merged with the test's own."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move", "compaction",
 """The timeline leaves out these kinds of events, because they would drown the others. `shardkv inspect timeline` shows
 them."""
 ENDS = ("crash", "stop", "error")
-"""These kinds of events are not taken from the disks, because the test knows better when and why a peer has exited."""
+"""The kinds of events that are not taken from the disks: the test knows better when and why a peer has exited."""
 SET_UP = ("leader", "in-force")
 """Only these kinds of events are shown from the time before the cluster was ready."""
 

@@ -1,5 +1,4 @@
-"""This module has the clients of `Cluster.workload`. They use a cluster while a test injects faults, and then check what
-they saw.
+"""The clients of `Cluster.workload`, which use a cluster during the faults, and then check what they saw.
 
 Each shard has one key. Each client has a task for each key, so a group that is down holds up only its own shards. One
 client never writes: a writer soon leaves a leader that is cut off, and would not see the stale values that it serves.
@@ -38,7 +37,7 @@ from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.search import SHOWN
 
 CLIENTS = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
-"""This gives the name of each client, and which fraction of its operations are puts. The other operations are gets."""
+"""The fraction of each client's operations that are puts, by its name. The others are gets."""
 OPERATIONS_PER_S = 100
 """All clients together do about this many operations per second, if the cluster answers at once."""
 DEADLINE_S = 10.0
@@ -48,8 +47,7 @@ NOTHING = "no operation of the workload succeeded"
 
 
 class Target(Protocol):
-    """This protocol lists the parts of a test's `Cluster` that `checking_clients` needs. That function runs clients in
-    the background while the test injects faults, and checks their answers."""
+    """The parts of `Cluster` that `checking_clients` needs."""
 
     _faults: FaultLog
     _service: bool
@@ -66,8 +64,10 @@ class Target(Protocol):
 
 
 class CheckingClients:
-    """These clients read and write keys in the background and record the answers, so that they can be checked afterwards. A
-    test gets them from `async with cluster.workload() as load`."""
+    """Clients that read and write keys in the background, and record the answers for a later check.
+
+    A test gets them from `async with cluster.workload() as load`.
+    """
 
     def __init__(self, cluster: Target, clients: dict[str, Client]) -> None:
         self.succeeded = 0
@@ -75,13 +75,13 @@ class CheckingClients:
         self._any_succeeded = False
         """Whether an operation that began in the block has succeeded, even if only after the block's end."""
         self.history = History()
-        """This records all gets and puts with their results. Their times are in seconds since the workload began."""
+        """All gets and puts with their results. Their times are in seconds since the workload began."""
         self._cluster, self._clients = cluster, clients
         self._began, self._began_wall_s = trio.current_time(), time.time()
         self._keys: list[bytes] = []
         self._values = count(1)
         self._newest: tuple[Routing, Op] | None = None
-        """This holds the newest configuration that any controller has returned, and the first read that returned it."""
+        """The newest configuration that any controller has returned, and the first read that returned it."""
         self._went_back: tuple[Op, ...] = ()
         """If a read has returned an older configuration than an earlier read, this holds the first such pair of reads."""
         self._went_empty: tuple[Op, ...] = ()
@@ -89,8 +89,8 @@ class CheckingClients:
         self._mover: ShardMover | None = None
         self._changes_in_block = 0
         self._waits_for: set[int | None] = set()
-        """These are the shards that have not yet answered the operations at the workload's beginning or end. None stands
-        for the read of the configuration."""
+        """The shards that have not yet answered the operations at the workload's beginning or end. None stands for the read
+        of the configuration."""
         self._stopping, self._stopped = trio.Event(), trio.Event()
 
     @property
@@ -104,8 +104,10 @@ class CheckingClients:
         return trio.current_time() - self._began
 
     async def _operate(self, client: str, op: str, key: bytes) -> bool:
-        """Let the named client do one "get" or "put" on `key`, and record the operation and its result, to be checked for
-        linearizability later. Return whether it got a definite answer: success, or that the key does not exist."""
+        """Let the named client do one "get" or "put" on `key`, and record it in the history.
+
+        Return whether it got a definite answer: success, or that the key does not exist.
+        """
         kv, value = self._clients[client], b"%d" % next(self._values) if op == "put" else None
         number = self.history.begin(client, op, key, self._now(), value=value)
         result, version = "ok", None
@@ -161,8 +163,7 @@ class CheckingClients:
         return self._went_back if was_rebuilt else self._went_back or self._went_empty
 
     async def _work(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
-        """Let each background client get and put the test keys, one in each shard, until `_finish` tells them to stop.
-        Meanwhile, keep reading the configuration from the controllers.
+        """Let each client get and put the keys, and keep reading the configuration, until `_finish` stops them.
 
         Each client does at least one operation on each key, and finishes any that it has begun. `rng` chooses the
         operations and the pauses, and `task_status` is told when the clients have been started.
@@ -200,8 +201,8 @@ class CheckingClients:
         self._waits_for.remove(shard)
 
     async def _on_all_keys(self, *steps: tuple[str, str]) -> None:
-        """Do the `steps` in order on each of the test keys, of which there is one in each shard, and repeat each step
-        until it is answered. A step is a client's name and "get" or "put".
+        """Do the `steps` in order on each key, and repeat each until it is answered. A step is a client's name and "get" or
+        "put".
 
         Meanwhile the configuration is read twice, so that the second round can reveal a controller that answers with an
         older configuration than the first round found.
@@ -277,9 +278,10 @@ class CheckingClients:
             raise AssertionError("\n".join(wrong))
 
     def _check_interrupted(self, error: BaseException) -> None:
-        """Check the answers that the background clients have got so far, when `error` has ended the test's `async with
-        cluster.workload()` block early. Raise `AssertionError` if they are wrong, or if the block was cancelled before
-        any operation succeeded, and otherwise add a remark to the test's summary.
+        """Check the answers so far, when `error` has ended the workload's block early.
+
+        Raise `AssertionError` if they are wrong, or if the block was cancelled before any operation succeeded. Otherwise
+        add a remark to the test's summary.
 
         The check is needed because the test may still pass: it may catch the error, or be cancelling a task.
         """
@@ -298,9 +300,10 @@ class CheckingClients:
             self._cluster._faults.remarks.append("the workload's changes of the configuration were not checked")
 
     def _unanswered(self, limit_s: float) -> str:
-        """Return a sentence for an error message that names the shards or controllers that have not answered, or "" if
-        all have. This refers to the round of operations that the background clients do on every shard when they begin,
-        and again when they end. `limit_s` is the time that was allowed for the round, and only appears in the sentence."""
+        """Name the shards or controllers that have not answered at the workload's beginning or end, in a sentence.
+
+        Return "" if all have. `limit_s` only appears in the sentence.
+        """
         shards = [shard for shard in self._waits_for if shard is not None]
         parts = ["the controllers"] if None in self._waits_for else []
         if shards:
@@ -358,10 +361,11 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 
 @asynccontextmanager
 async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -> AsyncIterator[CheckingClients]:
-    """Run clients that read and write one key in each shard of `cluster` during the `async with` block, while a test
-    injects faults. At the end of the block, raise `AssertionError` if their answers were wrong, for example not
-    linearizable. This implements `Cluster.workload`. The cluster has `limit_s` seconds to answer at the beginning, and
-    again at the end."""
+    """Run the clients of `Cluster.workload` during the `async with` block.
+
+    At its end, raise `AssertionError` if their answers were wrong, for example not linearizable. The cluster has `limit_s`
+    seconds to answer at the beginning, and again at the end.
+    """
     __tracebackhide__ = True
     if type(limit_s) not in (int, float) or not limit_s > 0:
         raise WrongCall(f"limit_s={limit_s!r}: it must be a number of seconds above 0")

@@ -54,7 +54,7 @@ class New:
 
 @dataclass(frozen=True, slots=True)
 class Chmod:
-    """This recorded action gives a file or directory another permission mode. Only `check_crashes` records modes."""
+    """A change of the permission mode of a file or directory. Only `check_crashes` records modes."""
 
     node: int
     mode: int
@@ -205,7 +205,7 @@ class Tree:
 
     entries: Mapping[str, Contents | str | None]
     hard_links: Mapping[str, str] = field(default_factory=dict, compare=False)
-    """This maps each further name of a file with hard links to the file's first name. Only a tree made by `read` has it."""
+    """The first name of a file with hard links, by each further name. Only a tree made by `read` has it."""
 
     @property
     def digest(self) -> str:

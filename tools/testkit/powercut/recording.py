@@ -292,7 +292,7 @@ class _Watcher:
         self._paths: dict[str, int] = {}
         self._sizes: dict[int, int] = {}
         self.targets: dict[int, str] = {}
-        """This holds the target of each symbolic link, by the number of the link's file."""
+        """The target of each symbolic link, by the number of the link's file."""
         self._links: dict[str, str] = {}  # targets by path, of those that have no node: new ones, and those outside
         self._unnamed: dict[int, bool] = {}  # the files of O_TMPFILE, and whether each is written through memory
         self._first = first
@@ -305,7 +305,7 @@ class _Watcher:
     # --- steps -------------------------------------------------------------------------------------------------------
 
     def start(self, before: Tree) -> None:
-        """These files are there, and synced, when the program begins."""
+        """Record the files that exist, and are synced, when the program begins."""
         actions: list[Action] = []
         for path in sorted(before.entries):
             contents = before.entries[path]

@@ -1,4 +1,4 @@
-"""This package runs whole clusters in one process, in virtual time, with all random choices drawn from a seed.
+"""Whole clusters in one process, in virtual time, with all random choices drawn from a seed.
 
 The peers, clients and controllers run the same code as in production. Only the network
 (`shardkv.tools.testkit.sim_cluster.network`), the disks and the clock (`shardkv.tools.testkit.world.base.virtual_time`)
@@ -17,7 +17,7 @@ From a world to a cluster:
     cluster      controllers, shard groups and clients
     client       clients of a group that runs a user's own state machine
 
-Among the hosts of a `shardkv.tools.testkit.world` world, which has simulated sockets for any program:
+Among the hosts of a `World` (`shardkv.tools.testkit.world`), which has simulated sockets for any program:
 
     joined       puts a cluster there, so that users can test their own service with it
     tcp          uses that world's TCP in place of `network`
@@ -30,6 +30,7 @@ Faults and checks:
     points       finds out which peer has reached a named crash point
     point_sweep  runs a test again with a crash at each point that it reaches
     watch        checks Raft's invariants after each step of each peer
+    causes       checks that each peer records the true cause of its elections
     checks       lets a group or a cluster recover at the end of a test, and checks that its peers agree
     directories  writes simulated disks to real directories, for `shardkv inspect`
     both         the fixture `shardkv_both`, which runs one test on simulated and on real peers

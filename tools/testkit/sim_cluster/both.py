@@ -53,11 +53,11 @@ class _WatchedClients(Cluster):
 
 
 class _RealHalf(_WatchedClients, ProcessCluster):
-    """This is the cluster that `shardkv_both` starts for the run of a test on real processes."""
+    """The cluster of `shardkv_both` for the run on real processes."""
 
 
 class _SimulatedHalf(_WatchedClients, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
-    """This is the cluster that `shardkv_both` starts for the run of a test on simulated peers."""
+    """The cluster of `shardkv_both` for the run on simulated peers."""
 
 
 class ClusterFactory:
@@ -75,7 +75,7 @@ class ClusterFactory:
         self._peers: dict[str, Progress | str] = {}
         """At the end of the block. Of a peer that did not answer, only its state."""
         self._ready_ms = 0
-        """This is the wall time at which the cluster was ready and was given to the test, or 0 before that."""
+        """The wall time at which the cluster was ready and was given to the test, or 0 before that."""
         self._simulated_ends: list[PeerEnd] = []
 
     def __call__(

@@ -12,9 +12,11 @@ from shardkv.raftlog.state import CoreState, Leader
 
 
 class CauseWitness:
-    """This checks, in a simulation, that one peer records the true cause of each election that it starts, such as a timeout
-    or a handover. It keeps its own record of what has reached the peer, so it must see every input from the peer's start
-    on. `state` is the state of the peer's Raft core."""
+    """A check that one peer records the true cause of each election that it starts, such as a timeout or a handover.
+
+    It keeps its own record of what has reached the peer, so it must see every input from the peer's start on. `state` is
+    the state of the peer's Raft core.
+    """
 
     def __init__(self, state: CoreState) -> None:
         self._state = state

@@ -193,8 +193,7 @@ class SimGroup:
         self._damaged: set[int] = set()
         """Peers whose `state/` was found damaged while they ran. They start with an empty one."""
         self._disk_faults: dict[int, DiskFaults] = {}
-        """These are the disk faults that a test has given to the group's peers, by peer number. They stay in force when a
-        peer restarts."""
+        """The disk faults that a test has injected, by peer number. They stay in force when a peer restarts."""
         self._repaired: list[tuple[int, str]] = []
         """What peers found damaged on their disks when they started."""
 

@@ -231,8 +231,7 @@ class SimNetwork:
         self.links: dict[tuple[str, str], NetConditions] = {}
         """Conditions of single links, by (source, target). All others have `conditions`."""
         self._late_s: dict[tuple[str, str], float] = {}
-        """This holds the extra delay in seconds that `Cluster.slow_link` has put on single links, by the names of the two
-        hosts."""
+        """The extra delay in seconds that `Cluster.slow_link` has put on a link, by the names of its two hosts."""
         self.hosts: dict[str, SimHost] = {}
         self.requests_total = 0
         self.bytes_total = 0

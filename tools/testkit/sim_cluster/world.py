@@ -89,8 +89,8 @@ class SimWorld:
         """Why peers are down, by their names."""
         self._faults = FaultLog()
         self._changed_copies: Callable[[str], list[str]] = lambda name: []
-        """This function returns a sentence for each copy of the named peer's disk that the test has changed, and reports
-        each copy only once. Starting that peer is then a mistake, because the change does not reach its simulated disk."""
+        """A function that returns a sentence for each copy of the named peer's disk that the test has changed, once per
+        copy. Starting that peer is then a mistake, because the change does not reach its simulated disk."""
         self._has_patient_client = False
         nursery.start_soon(self.net.pump)
 

@@ -109,7 +109,7 @@ class Host:
             self._system.in_context(self._world._spawn, self._live, self._life, self._ready)
 
     def _adopt(self, nursery: trio.Nursery) -> None:
-        """This is the host of the test itself, whose tasks Trio keeps without our help. It cannot go down."""
+        """Become the host of the test itself, whose tasks Trio keeps without our help. It cannot go down."""
         self.up = self._running = True
         self._nursery = nursery
         self._ready.set()

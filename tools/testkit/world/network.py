@@ -35,7 +35,7 @@ class Network(Links):
         self._blocked = CutLinks()
         self._note = note
         self._has_broken = False
-        """This is true once a fault of connections has actually hit a connection."""
+        """Whether a fault of connections has actually hit a connection yet."""
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
         """Let nothing pass on these links, each from one host to another. Returns those that were open, for `mend`."""

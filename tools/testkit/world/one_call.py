@@ -115,7 +115,7 @@ class _Test:
     began_empty: bool = False
     is_large: bool = False
     exits: set[str] = field(default_factory=set)
-    """These are the summary's remarks about checks that have ended with `sys.exit(0)`."""
+    """The summary's remarks about checks that have ended with `sys.exit(0)`."""
 
     @property
     def doubt(self) -> str:
@@ -284,7 +284,7 @@ def _touch(folder: Path) -> None:
 
 
 class Exited(NamedTuple):
-    """This stands in for the result of a function that has ended with `sys.exit(0)` at the source `line`."""
+    """A stand-in for the result of a function that has ended with `sys.exit(0)` at the source `line`."""
 
     line: str
 

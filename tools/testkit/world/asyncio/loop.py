@@ -73,8 +73,7 @@ class Loop(internals.SteppedLoop):
         self.sleep: trio.CancelScope | None = None
         """Around the wait for the next callback."""
         self.has_new_work = False
-        """This is true if the loop has been given a callback or a timer while it was waiting. Otherwise a socket has woken
-        it."""
+        """Whether the loop was given a callback or a timer while it waited. Otherwise a socket has woken it."""
         self.pools: WeakKeyDictionary[ThreadPoolExecutor, Pool] = WeakKeyDictionary()
         self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         self.contexts: dict[asyncio.Task[Any], Context] = {}

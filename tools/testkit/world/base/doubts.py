@@ -37,10 +37,10 @@ class Doubts:
     unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
     """The exceptions that asyncio only logs, by class and line: the time and text of the first, and their number."""
     logged: dict[str, tuple[float, str, int]] = field(default_factory=dict)
-    """These are the exceptions that a program on asyncio has caught and logged as errors. For each class and source line,
-    this has the time and the message of the first one, and their count."""
+    """The exceptions that a program on asyncio has caught and logged as errors. For each class and source line: the time
+    and the message of the first one, and their count."""
     was_not_awaited: bool = False
-    """This is true if the test has shut down an executor in which this host still had jobs."""
+    """Whether the test has shut down an executor in which this host still had jobs."""
 
     def note_error(self, error: BaseException, at_s: float, *, is_handled: bool = False) -> None:
         """Record for the test's summary that a callback, or a task that nobody awaits, has raised `error` at the time

@@ -141,7 +141,7 @@ class ModuleState:
     # --- the search ------------------------------------------------------------------------------------------------------
 
     def watch(self, program: partial[Any]) -> Collection[Any]:
-        """This program is about to start. Returns the objects that the search has passed."""
+        """Watch the state that a program can reach, before it starts. Return the objects that the search has passed."""
         if not self.is_on:
             return ()
         self._searches += 1

@@ -75,7 +75,7 @@ class Pace:
         return self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if _name(function) in self._syncing else 0.0
 
     def thread_begins(self, function: Any) -> None:
-        """This function runs in a thread now."""
+        """Note that `function` runs in a thread now."""
         self._thread_function = _name(function)
 
     def wait_until(self, end_s: float) -> None:

@@ -67,7 +67,7 @@ class File:
             self.forgot = True
 
     def read(self, begin: int, end: int) -> bytes:
-        """These bytes of one page, as far as the file reaches."""
+        """Return a range of bytes within one page, as far as the file reaches."""
         (number, at), count = divmod(begin, PAGE_BYTES), max(min(end, self.size_bytes) - begin, 0)
         return self.pages.get(number, b"")[at : at + count].ljust(count, b"\0")
 
@@ -279,7 +279,7 @@ class Names:
         return any(change.directory is directory and change.name == name for change in self.pending[call])
 
     def _store(self, calls: list[int]) -> None:
-        """These calls are durable, and the earlier ones about the same names."""
+        """Make `calls` durable, and with them the earlier calls about the same names."""
         chosen = {call for call in calls if call in self.pending}
         names = {change[:2] for call in chosen for change in self.pending[call]}
         if any(call not in chosen for directory in {name[0] for name in names} for call in directory.pending):

@@ -187,7 +187,7 @@ class DiskStates:
                 return
 
     def _losing(self, calls: Iterable[int]) -> frozenset[int]:
-        """These calls, and those that need them."""
+        """Return `calls`, and the calls that need them."""
         lost = set(calls)
         for at, needs in enumerate(self._needs):
             if needs & lost:

@@ -95,7 +95,7 @@ class Folder:
     # --- what programs do ----------------------------------------------------------------------------------------------
 
     def made(self, path: str, found: os.stat_result, *, linked: bool = False) -> Node:
-        """This is new at a path. If it is `linked`, it may be one more name of a file that is known."""
+        """Record what is new at `path`. If it is `linked`, it may be one more name of a known file."""
         node = self._by_inode.get(found.st_ino) if linked else None
         if stat.S_ISDIR(found.st_mode):
             node = Directory(mode=stat.S_IMODE(found.st_mode))
@@ -114,7 +114,7 @@ class Folder:
         return File(most_versions=self._most_versions)
 
     def before_removal(self, path: str) -> None:
-        """This name is about to go. A crash may bring it back, so what only the real file knows is kept."""
+        """Keep what only the real file knows before its name is removed, since a crash may bring the name back."""
         if isinstance(node := self.at(path), File):
             with suppress(OSError):
                 found = os.lstat(f"{self.path}/{path}")

@@ -31,13 +31,15 @@ def can_cache(*codes: CodeType) -> bool:
 
 
 class Snapshot(ModuleState):
-    """This records the objects that the user's check can reach at one moment, so that later changes to them can be found.
-    It keeps only their hashes, so that their files still close when they are dropped."""
+    """The objects that the user's check can reach at one moment, so that later changes to them can be found.
+
+    It keeps only their hashes, so that their files still close when they are dropped.
+    """
 
     def __init__(self, check: Callable[..., object]) -> None:
         super().__init__()
         self._unchanged: set[int] = set()
-        """These are the ids of the objects that are known to be unchanged, so that `has_changed` need not walk them again."""
+        """The ids of the objects that are known to be unchanged, so that `has_changed` need not walk them again."""
         with for_real():
             found = ModuleState().watch(partial(check))
             self._functions = [thing for thing in found if type(thing) is FunctionType]
@@ -96,8 +98,8 @@ class Looks:
     loaders: dict[Line, object] = field(default_factory=dict)
     """The functions that can read a file, but returned before any was opened, with their results."""
     suspects: set[Line] = field(default_factory=set)
-    """These are the source lines of the check's loading functions that use an object which `setup` or the action has
-    changed. Only they can answer from the action's memory instead of the disk."""
+    """The source lines of the check's loading functions that use an object which `setup` or the action has changed. Only
+    they can answer from the action's memory instead of the disk."""
 
     def add(self, path: str, *, opens: bool, has_contents: bool) -> None:
         """The check looks at this path."""

@@ -1,4 +1,4 @@
-"""This module breaks single simulated TCP connections. Faults that a test orders, random faults and sweeps all use it."""
+"""The breaking of single TCP connections, for faults that a test orders, random faults and sweeps."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ EFFECTS = {
     "clogged-links": "goes silent, with full send buffers",
     "unreachable": "fails with EHOSTUNREACH",
 }
-"""This lists the ways in which a connection can break, each with the words by which a report describes it."""
+"""The ways in which a connection can break, each with its description for reports."""
 
 
 def can_break(end: End, kind: str) -> bool:

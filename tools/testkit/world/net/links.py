@@ -73,7 +73,7 @@ class Links:
         those that hold."""
         self._unreachable: set[str] = set()
         self._unresolvable: set[str] = set()
-        """These are the names of the hosts for which a DNS lookup fails now."""
+        """The names of the hosts for which a DNS lookup fails now."""
         self._packet_watchers: list[Callable[[End, str, bool], None]] = []
         """Called before and after each TCP packet arrives: with its sender, the moment in words, and whether a packet of
         an open connection is about to arrive. They may break the connection."""

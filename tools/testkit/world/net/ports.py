@@ -69,8 +69,8 @@ class Ports:
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[End, None] = {}
         self.has_connected = self.has_listened = False
-        """These say whether the host has ever addressed another host, and whether it has ever listened at a port. They tell
-        clients from servers."""
+        """Whether the host has ever addressed another host, and whether it has ever listened at a port. They tell clients
+        from servers."""
         self._claims: dict[tuple[str, int], list[Claim]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_PORT
@@ -137,7 +137,7 @@ class Ports:
         return self._free_port("tcp")
 
     def keep_port_busy(self, port: int) -> None:
-        """This side has ended a connection."""
+        """Put a port into TIME_WAIT, after this side has ended a connection."""
         self._busy_ports[port] = self.net._clock.now + TIME_WAIT_S
 
     def _is_busy(self, port: int) -> bool:

@@ -128,11 +128,11 @@ class End(Waitable):
         """Its host lost power: nobody there knows this connection any more."""
         self.closed = False
         self.write_ended = self.read_ended = False
-        """This side has sent its end of the data; it has got the other side's."""
+        """Whether this side has sent its end of the data, and whether it has got the other side's."""
         self.swallowed = False
         """Something on the way acknowledges what this side sends, and passes nothing on."""
         self._silenced = False
-        """This is true if a fault drops all packets of this connection, for good."""
+        """Whether a fault drops all packets of this connection, for good."""
         self._reads_no_more = False
         """The program has shut down reading. What arrives can still be read, but reading never waits."""
         self.unread = 0
@@ -147,7 +147,7 @@ class End(Waitable):
         self._pause_s = 0.0
         self._read_meanwhile = 0
         self._read_at = 0.0
-        """This is the time at which the other program last read something that this side has sent."""
+        """The time at which the other program last read something that this side has sent."""
         self._probes_window = False
         self._tls = False
         self._heard_at = 0.0

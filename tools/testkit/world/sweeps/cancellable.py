@@ -1,5 +1,4 @@
-"""This module implements `World.cancellable`, with which a test marks a call. A sweep then runs the test many times, and
-cancels the call after another step of its host each time."""
+"""`World.cancellable`, which marks a call. In each run, a sweep cancels the call after another step of its host."""
 
 from __future__ import annotations
 
@@ -48,15 +47,15 @@ class MarkedCalls(trio.abc.Instrument):
 
 
 class Cancellable:
-    """This context manager marks a block that a sweep may cancel, to test how the code in it copes with cancellation. As
-    with `trio.move_on_after`, the test then goes on after the block.
+    """A context manager for a block that a sweep may cancel, to test how the code in it copes with cancellation. As with
+    `trio.move_on_after`, the test then goes on after the block.
 
     Without `calls`, which only a sweep of cancellations has, the block runs undisturbed.
     """
 
     def __init__(self, calls: MarkedCalls | None) -> None:
         self.cancelled = False
-        """This is true if the sweep has cancelled the block. The call in the block may have ended normally all the same."""
+        """Whether the sweep has cancelled the block. The call in the block may have ended normally all the same."""
         self._calls = calls
         self._scope: trio.CancelScope | None = None
         self._outer_nurseries = 0

@@ -55,7 +55,7 @@ class Point(NamedTuple):
     time_s: float
     trace: str
     kinds: tuple[str, ...] = ()
-    """These are the kinds of fault that can be injected at this point. The tuple is empty at a point for power cuts."""
+    """The kinds of fault that can be injected at this point. Empty at a point for power cuts."""
 
     def __str__(self) -> str:
         return f"{self.host}{self.where}, after {self.time_s:.6f} s, trace {self.trace[:8]}"

@@ -34,8 +34,7 @@ NO_POINT = {
     "cancel": "no call inside of `with world.cancellable():` ran",
     "dns-error": "no host looked up the name of another",
 }
-"""This says, for each kind of fault, why a test may have no point at which to inject it. The kinds that are not listed need
-a connection."""
+"""For each kind of fault, why a test may have no point for it. The kinds that are not listed need a connection."""
 
 
 def is_timeout(error: BaseException) -> bool:
@@ -148,8 +147,8 @@ class Sweep:
     most: int | None = MOST_POINTS
     runs: int | None = None
     kinds: Sequence[str] = ("crash",)
-    """These are the kinds of fault as the test has named them. A kind that it names directly must have a point at which it
-    can be injected; one that comes from a name like "connections" need not."""
+    """The kinds of fault as the test has named them. A kind that it names directly must have a point at which it can be
+    injected; one that comes from a name like "connections" need not."""
     most_failures: int | None = MOST_FAILURES
     """It stops when so many points have failed."""
     failures: list[tuple[Play, Ending]] = field(default_factory=list)
@@ -165,7 +164,7 @@ class Sweep:
     _runs: int = 0
     _states: int = 0
     _faults: Counter[str] = field(default_factory=Counter)
-    """This counts how often each kind of fault was tried, other than power cuts."""
+    """How often each kind of fault was tried, other than power cuts."""
     _failed_points: int = 0
     _stopped: bool = False
     _outlasts_a_pause: bool = False
