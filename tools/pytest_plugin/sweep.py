@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import Verdict, command, is_simulated, state_if_any, state_of, uses
+from shardkv.tools.pytest_plugin.items import State, Verdict, command, is_simulated, state_if_any, state_of, uses
 from shardkv.tools.pytest_plugin.options import given, spelled
 from shardkv.tools.pytest_plugin.replay import fails_softly, replay
 
@@ -70,7 +70,9 @@ def _marker_of(item: pytest.Item) -> Any:
 
 def _named_kinds(marker: Any) -> list[Any]:
     kinds = marker.kwargs.get("kinds")
-    return ["crash"] if kinds is None else list(kinds) if isinstance(kinds, list | tuple) else [kinds]
+    if kinds is None:
+        return ["crash"]
+    return list(kinds) if isinstance(kinds, list | tuple) else [kinds]
 
 
 def _kinds_of(marker: Any) -> tuple[str, ...]:
@@ -179,31 +181,47 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
     """Add what the sweep has found to the report of the last play."""
     outcome = yield
-    if call.when == "call" and outcome.excinfo is None and (summary := _of_check_crashes()):
-        setattr(outcome.get_result(), SUMMARY, summary)
-    if (state := state_if_any(item)) is None or (verdict := state.verdict) is None or outcome.excinfo is not None:
+    if outcome.excinfo is not None:
         return
-    report, play, problem = outcome.get_result(), state.play, ""
+    report = outcome.get_result()
+    if call.when == "call" and (summary := _of_check_crashes()):
+        setattr(report, SUMMARY, summary)
+    if (state := state_if_any(item)) is None or (verdict := state.verdict) is None:
+        return
+    problem = ""
     if report.when == "call":
         problem = verdict.problem
-        if play is not None and (missed := play.missed()):
-            problem, verdict.summary = missed, verdict.summary if play.expected else "no point was tried"
+        if state.play is not None and (missed := state.play.missed()):
+            problem = missed
+            if not state.play.expected:  # no sweep came before it: `--sim-points` asked for this play alone
+                verdict.summary = "no point was tried"
         vars(report).setdefault(SUMMARY, verdict.summary)
     if report.when == verdict.fails_in and call.excinfo is None and not fails_softly(report):
         problem = problem or "The same run has failed before, and passes now: something outlives a run."
-    if problem and not (report.failed and call.excinfo is not None):
-        report.outcome, report.longrepr = "failed", problem
-        vars(report).pop("wasxfail", None)
-        problem = ""
+    has_own_failure = report.failed and call.excinfo is not None
+    if problem and not has_own_failure:
+        report.outcome = "failed"
+        report.longrepr = problem
+        vars(report).pop("wasxfail", None)  # a problem also fails a test that is expected to fail
+        problem = ""  # the section need not repeat it
     if report.failed:
         lines = [verdict.summary, *filter(None, [problem]), *verdict.failures]
-        if play is not None and state.world is not None:
-            if play.crashes or (play.folder and play.folder in report.longreprtext):
-                state.world._keep_folder()
-            lines += _failure_lines(item, verdict.causes) if verdict.causes else play.explanation()
-        if play is not None and call.excinfo is not None and getattr(call.excinfo.value, "_is_doubt", False):
-            lines.append("The world of a sweep is strict. With `world.strict = False` this is only a warning.")
+        lines += _explain_last_play(item, state, verdict, report, call)
         report.sections.append(("crash points", "\n".join(lines)))
+
+
+def _explain_last_play(item: pytest.Item, state: State, verdict: Verdict, report: Any, call: Any) -> list[str]:
+    """Return the lines that explain a failed play. Keep its folder if it had a crash, or if the failure names it."""
+    if (play := state.play) is None:
+        return []
+    lines: list[str] = []
+    if state.world is not None:
+        if play.crashes or (play.folder and play.folder in report.longreprtext):
+            state.world._keep_folder()
+        lines += _failure_lines(item, verdict.causes) if verdict.causes else play.explanation()
+    if call.excinfo is not None and getattr(call.excinfo.value, "_is_doubt", False):
+        lines.append("The world of a sweep is strict. With `world.strict = False` this is only a warning.")
+    return lines
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

@@ -66,19 +66,14 @@ def check_crashes(
     missing. With `strict=False`, doubts about files outside of the folder, variables and databases only give a warning.
     """
     __tracebackhide__ = True
-    for name, function in {"action": action, "check": check, "setup": setup, "recover": recover}.items():
-        if not callable(function) and (function is not None or name in ("action", "check")):
-            raise TypeError(f"check_crashes: {name} must be a function, like `lambda: save(1)`, not {function!r}")
-    if type(runs) is not int or runs < 1:
-        raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
-    if type(timeout_s) not in (int, float) or not timeout_s > 0:
-        raise ValueError(f"check_crashes: timeout_s must be a number above 0, not {timeout_s!r}")
-    if recover and requires(recover, 0, ""):
-        raise TypeError("check_crashes: recover must take no arguments")
+    _check_arguments(action, check, setup, recover, runs, timeout_s)
     kinds = _checked(kinds)
     if folder is None:
-        for kind in (kind for kind in kinds if kind != "crash"):
-            raise refusal(f'the kind "{kind}" needs a real process: pass the folder of its files, like folder=tmp_path')
+        for kind in kinds:
+            if kind != "crash":
+                raise refusal(
+                    f'the kind "{kind}" needs a real process: pass the folder of its files, like folder=tmp_path'
+                )
         if recover or timeout_s != TIMEOUT_S or requires(action, 0, "") or requires(check, 1, ""):
             raise TypeError("check_crashes: recover=, timeout_s= and the arguments for acknowledgements need folder=")
         return check_in_process(action, check, setup, runs, strict)
@@ -93,17 +88,39 @@ def check_crashes(
         summary = ""
         with suppress(NeedsAsyncio):
             summary = judge(trial, kinds)
-        summary = summary or judge(trial := replace(trial, runner=asyncio.Runner()), kinds)
+        if not summary:  # a coroutine shows only when it runs that it needs asyncio, so begin again
+            trial = replace(trial, runner=asyncio.Runner())
+            summary = judge(trial, kinds)
     for text in trial.warnings:
         warnings.warn(f"check_crashes: {text}", stacklevel=2)
     return summary
 
 
+def _check_arguments(
+    action: object, check: object, setup: object, recover: Callable[[], object] | None, runs: int, timeout_s: float
+) -> None:
+    """Raise `TypeError` or `ValueError` for an argument of `check_crashes` that is wrong with or without a folder."""
+    __tracebackhide__ = True
+    for name, function in {"action": action, "check": check, "setup": setup, "recover": recover}.items():
+        is_left_out = function is None and name in ("setup", "recover")
+        if not callable(function) and not is_left_out:
+            raise TypeError(f"check_crashes: {name} must be a function, like `lambda: save(1)`, not {function!r}")
+    if type(runs) is not int or runs < 1:
+        raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
+    if type(timeout_s) not in (int, float) or not timeout_s > 0:
+        raise ValueError(f"check_crashes: timeout_s must be a number above 0, not {timeout_s!r}")
+    if recover and requires(recover, 0, ""):
+        raise TypeError("check_crashes: recover must take no arguments")
+
+
 def _checked(kinds: Sequence[str]) -> tuple[str, ...]:
     """Validate the argument `kinds` of `check_crashes`, and return each kind of fault once. A single name needs no list.
     Raises `ValueError`."""
-    names = [kinds] if isinstance(kinds, str) else list(kinds) if isinstance(kinds, Iterable) else []
-    found = tuple(dict.fromkeys(name_in(name, KINDS) if isinstance(name, str) else "" for name in names))
-    if not found or not KINDS.keys() >= set(found):
+    if isinstance(kinds, str):
+        names = [kinds]
+    else:
+        names = list(kinds) if isinstance(kinds, Iterable) else []
+    distinct = tuple(dict.fromkeys(name_in(name, KINDS) if isinstance(name, str) else "" for name in names))
+    if not distinct or not KINDS.keys() >= set(distinct):
         raise ValueError(f"check_crashes: kinds must be one or more of {', '.join(map(repr, KINDS))}, not {kinds!r}")
-    return found
+    return distinct

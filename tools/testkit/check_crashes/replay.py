@@ -172,7 +172,11 @@ class Replay:
         self._paths[node] = paths[-1]
         self._names.change(*changes)
         self._name_calls[self._names.count] = step.call
-        self._say(step, f"{'rename' if len(paths) > 1 else 'create' if node else 'remove'} {' -> '.join(paths)}")
+        if len(paths) > 1:
+            verb = "rename"
+        else:
+            verb = "create" if node else "remove"
+        self._say(step, f"{verb} {' -> '.join(paths)}")
         self._log.named(self._names.count)
 
     def _sync(self, node: Node, covers: Callable[[int], bool]) -> None:

@@ -123,8 +123,11 @@ class Sweep(ABC):
     def summary(self, remarks: list[str]) -> str:
         """Return one line that says how many states or runs were tried, in how many the check failed, and what was left
         out. It includes the `remarks`."""
-        extent = "all " if self.is_whole else "a sample of " if self._is_sample else ""
-        tried = f"{extent}{self._count} {self.unit}{'' if self._count == 1 else 's'}"
+        tried = f"{self._count} {self.unit}{'' if self._count == 1 else 's'}"
+        if self.is_whole:
+            tried = f"all {tried}"
+        elif self._is_sample:
+            tried = f"a sample of {tried}"
         if self._has_threads:
             tried += " of one order of the threads and processes"
         if self._recoveries:

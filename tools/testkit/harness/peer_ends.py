@@ -50,29 +50,40 @@ def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], s
     """
     if not process.log_file.exists():
         return
-    until = time.monotonic() + LAST_WORDS_S
-    while True:
-        is_running, runs = process.is_running(), _runs(process.log_file.read_bytes())
-        if not (is_running and runs and _traceback(runs[-1]) and time.monotonic() < until):
-            break
-        time.sleep(POLL_S)  # it seems to be dying
+    is_running, runs = _settled_runs(process)
     for run in runs[:-1] if is_running else runs:
-        hows = (how for (name, at), how in ended_by_test.items() if name == process.name and run.after < at <= run.upto)
-        how, last = next(hows, ""), {event["event"]: event for event in run.events}
+        orders = (
+            how for (name, at), how in ended_by_test.items() if name == process.name and run.after < at <= run.upto
+        )
+        ordered_end = next(orders, "")
+        last = {event["event"]: event for event in run.events}
         time_ms = int(run.events[-1].get("time", 0))
         if "failpoint" in last:
             yield PeerEnd(time_ms, process.name, crashed_at(last["failpoint"]["point"]), is_planned=True)
-        elif (text := _traceback(run)) and how in ("", STOPPED) and "stopped" not in last:
-            time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6) if run is runs[-1] else time_ms
+        elif (text := _traceback(run)) and ordered_end in ("", STOPPED) and "stopped" not in last:
+            if run is runs[-1]:  # a traceback has no time of its own, but this one is the file's last write
+                time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6)
             why = last_error(text)
             is_signal = why.startswith("KeyboardInterrupt")  # tidy: Python's words
             yield PeerEnd(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
         elif "error" in last:
             why = str(last["error"].get("text")).removeprefix(f"{process.name}: ")
             yield PeerEnd(time_ms, process.name, f"it ended with an error: {why}")
-        elif not how:
+        elif not ordered_end:
             why = "a command or a signal stopped it" if "stopped" in last else "something killed it after this event"
             yield PeerEnd(time_ms, process.name, why)
+
+
+def _settled_runs(process: PeerProcess) -> tuple[bool, list[_Run]]:
+    """Return whether the peer runs, and the runs in its log file. After a traceback, give it `LAST_WORDS_S` to exit."""
+    until = time.monotonic() + LAST_WORDS_S
+    while True:
+        is_running = process.is_running()
+        runs = _runs(process.log_file.read_bytes())
+        seems_to_be_dying = is_running and runs and _traceback(runs[-1])
+        if not seems_to_be_dying or time.monotonic() >= until:
+            return is_running, runs
+        time.sleep(POLL_S)
 
 
 def _runs(log: bytes) -> list[_Run]:

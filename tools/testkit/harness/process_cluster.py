@@ -151,7 +151,9 @@ class ProcessCluster(Cluster):
 
     def _state(self, name: str) -> State:
         process = self._local.process(name)
-        return "down" if not process.is_running() else "paused" if process.is_paused() else "running"
+        if not process.is_running():
+            return "down"
+        return "paused" if process.is_paused() else "running"
 
     async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
         manifest = self._local.manifest

@@ -262,13 +262,11 @@ def _appends(opened: _Open, call: Call) -> bool:
 def _subject(action: Action) -> int | None:
     """Return the number of the file or directory that a recorded action creates, changes or syncs, or None for other
     actions."""
-    return (
-        action.file
-        if isinstance(action, Write | Resize)
-        else action.node
-        if isinstance(action, New | Chmod | Sync)
-        else None
-    )
+    if isinstance(action, Write | Resize):
+        return action.file
+    if isinstance(action, New | Chmod | Sync):
+        return action.node
+    return None
 
 
 def _device(path: str) -> int | None:
@@ -513,22 +511,39 @@ class _Watcher:
             raise BadTrace(f"{old} was renamed to {new}: only renames inside the recorded folder are modelled")
         if (node := self._node(old)) == self._paths.get(new):  # also two hard links of one file both stay
             return []
+        self._rename_paths(old, new, node)
+        self._rename_in_processes(old, new)
+        old_directory, old_name = source
+        new_directory, new_name = target
+        if old_directory == new_directory:
+            return [Names(old_directory, ((old_name, None), (new_name, node)))]
+        return [
+            Names(new_directory, ((new_name, node),), old_directory),
+            Names(old_directory, ((old_name, None),), new_directory),
+        ]
+
+    def _rename_paths(self, old: str, new: str, node: int) -> None:
+        """Move `node` and all paths below it from `old` to `new`, and forget what was there."""
         self._links.pop(new, None)
         del self._paths[old]
-        for path in [path for path in self._paths if path.startswith((new + "/",)) or path == new]:
+        replaced = [path for path in self._paths if path.startswith(new + "/") or path == new]
+        for path in replaced:
             del self._paths[path]
         self._paths[new] = node
-        for path in [path for path in self._paths if path.startswith(old + "/")]:
+        moved = [path for path in self._paths if path.startswith(old + "/")]
+        for path in moved:
             self._paths[new + path.removeprefix(old)] = self._paths.pop(path)
-        for opened in {id(each): each for process in self._all() for each in process.files.values()}.values():
+
+    def _rename_in_processes(self, old: str, new: str) -> None:
+        """Let the open files and the current folders of all processes follow a rename."""
+        # Several descriptors may share one open file.
+        open_files = {id(opened): opened for process in self._all() for opened in process.files.values()}
+        for opened in open_files.values():
             if opened.path == old or opened.path.startswith(old + "/"):
                 opened.path = new + opened.path.removeprefix(old)
         for process in self._all():
             if f"{process.folder}/".startswith(old + "/"):
                 process.folder = new + process.folder.removeprefix(old)
-        if source[0] == target[0]:
-            return [Names(source[0], ((source[1], None), (target[1], node)))]
-        return [Names(target[0], ((target[1], node),), source[0]), Names(source[0], ((source[1], None),), target[0])]
 
     _on_renameat = _on_renameat2 = _on_rename
 

@@ -75,7 +75,9 @@ class CrashableGroups(Cluster):
 
     def _state(self, name: str) -> State:
         group, peer = self._find(name)
-        return "down" if peer not in group.peers else "paused" if group.peers[peer].host.paused else "running"
+        if peer not in group.peers:
+            return "down"
+        return "paused" if group.peers[peer].host.paused else "running"
 
     async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
         found = {}

@@ -214,23 +214,35 @@ class PointSweep:
         return self.most is not None and self.most < len(self._found)
 
     def summary(self) -> str:
-        """What was tried and what was not, in one line."""
+        """Say what was tried and what was not, in one line."""
         if not self._tried:
-            why = "fails" if self.first.error else "is skipped" if self.first.skipped else ""
-            return f"no crash was tried{why and f': the test {why} without one'}"
-        tried, found = ({crash.point for crash in crashes} for crashes in (self._tried, self._found))
+            if self.first.error:
+                return "no crash was tried: the test fails without one"
+            if self.first.skipped:
+                return "no crash was tried: the test is skipped without one"
+            return "no crash was tried"
+        tried = {crash.point for crash in self._tried}
+        reached = {crash.point for crash in self._found}
         kinds = sorted({point.partition(".")[0] for point in tried})
         parts = [
             f"{len(self._tried)} of {len(self._found)} crashes of {', '.join(map(_named, self.targets))}, "
-            f"at {len(tried)} of {len(found)} points ({', '.join(kinds)})"
+            f"at {len(tried)} of {len(reached)} points ({', '.join(kinds)})"
         ]
-        parts += [f"limited to the points {', '.join(self.points)}"] if "*" not in self.points else []
-        parts += ["only after sweep_from_here"] if self._has_preparation else []
-        parts += [f"{len(self.failures)} failed"] if self.failures else []
-        parts += [f"{self._not_restarted} ended before the restart"] if self._not_restarted else []
-        parts += [f"{self._skipped} more skipped by the test"] if self._skipped else []
-        parts += ["stopped early"] if self._stopped else []
-        return "; ".join([*parts, *([f"a sample of {self.most}"] if self.is_sample else [])])
+        if "*" not in self.points:
+            parts.append(f"limited to the points {', '.join(self.points)}")
+        if self._has_preparation:
+            parts.append("only after sweep_from_here")
+        if self.failures:
+            parts.append(f"{len(self.failures)} failed")
+        if self._not_restarted:
+            parts.append(f"{self._not_restarted} ended before the restart")
+        if self._skipped:
+            parts.append(f"{self._skipped} more skipped by the test")
+        if self._stopped:
+            parts.append("stopped early")
+        if self.is_sample:
+            parts.append(f"a sample of {self.most}")
+        return "; ".join(parts)
 
 
 def _named(target: Target) -> str:

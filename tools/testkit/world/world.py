@@ -277,13 +277,7 @@ class World:
         """
         if not (kinds := kinds_in(kinds, FAULTS)):
             raise ValueError("`kinds` is empty: name at least one fault")
-        chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
-        may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
-        names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]
-        if not names:
-            raise ValueError("faults need a host other than the test's own: make one with `world.host`")
-        if not chosen and self._made and (peers := [name for name in names if name not in self._made]):
-            names = self._made * len(peers) + peers * len(self._made)  # a cluster has many hosts: it gets half
+        names = self._fault_targets(hosts, kinds)
         own = [name for name in names if name in self._made]
         if not own and (of_disks := [kind for kind in kinds if kind in OF_DISKS]):
             raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
@@ -299,6 +293,18 @@ class World:
         self.faults += faults
         await inject(self, faults, overlapping=kinds if overlap else ())
         await trio.sleep_until(begin_s + seconds)
+
+    def _fault_targets(self, hosts: Iterable[Host | str], kinds: Sequence[str]) -> list[str]:
+        """Return the names from which each fault draws its host, repeated to weight them. Raise `ValueError` if none."""
+        chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
+        # The test's own host cannot go down, but its connections can break.
+        may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
+        names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]
+        if not names:
+            raise ValueError("faults need a host other than the test's own: make one with `world.host`")
+        if not chosen and self._made and (peers := [name for name in names if name not in self._made]):
+            names = self._made * len(peers) + peers * len(self._made)  # a cluster has many hosts: it gets half
+        return names
 
     def _on_a_real_folder(self, fault: Fault, own: list[str]) -> Fault:
         """A peer keeps nothing in the folder of its host. So a fault of that disk goes to one of the test's `own` hosts."""

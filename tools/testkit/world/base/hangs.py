@@ -67,15 +67,22 @@ def _places(task: Task, *, ours: bool) -> Iterator[str]:
 
 
 def place(task: Task) -> str:
-    """Where a task is: its host, and the innermost line of the program, or else of a library."""
-    frames, host = _frames(task), task.context.get(HOST)
-    who = "" if host is None else f"{host.name} (paused): " if host.power.paused else f"{host.name}: "
+    """Say where a task is: its host, and the innermost line of the program, or else of a library."""
+    frames = _frames(task)
+    who = ""
+    if (host := task.context.get(HOST)) is not None:
+        who = f"{host.name} (paused): " if host.power.paused else f"{host.name}: "
     if not frames:
         return f"{who}{task.name}"
-    own = [number for number, (frame, _) in enumerate(frames) if _is_program(frame)]
-    at = (own or [number for number, (frame, _) in enumerate(frames) if not _is_in(frame, PLUMBING)] or [0])[-1]
-    (frame, line), called = frames[at], [frame.f_code.co_qualname for frame, _ in frames[at + 1 : at + 2]]
-    what = "".join(", for its tasks" if name == "NurseryManager.__aexit__" else f", in {name}" for name in called)
+    candidates = [number for number, (frame, _) in enumerate(frames) if _is_program(frame)]
+    if not candidates:
+        candidates = [number for number, (frame, _) in enumerate(frames) if not _is_in(frame, PLUMBING)]
+    at = max(candidates, default=0)
+    frame, line = frames[at]
+    what = ""
+    if at + 1 < len(frames):
+        called = frames[at + 1][0].f_code.co_qualname
+        what = ", for its tasks" if called == "NurseryManager.__aexit__" else f", in {called}"
     if any(_is_in(inner, ("trio._core._io_epoll",)) for inner, _ in frames):
         what += REAL_WAIT
     return f"{who}{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line}){what}"

@@ -97,14 +97,23 @@ class CallLog:
 
 
 def _fate(call: _Call, file: File, was: File, kept: set[tuple[File, int]]) -> str:
-    """`kept` has the sectors in which a later write was kept. That includes the earlier ones."""
+    """Return "LOST" or "TORN" for a write or resize that `file` lacks wholly or partly, and otherwise "".
+
+    `kept` has the sectors in which a later write was kept, which keeps the earlier ones too. This write's are added.
+    """
     if call.old_size is not None:
         is_undone = file.size_bytes == call.old_size and (file.size_bytes != was.size_bytes or (file, 0) not in kept)
         return "LOST" if is_undone else ""
-    begin, end, there = call.offset, call.offset + len(call.data), []
-    for low, high in pairwise((begin, *range((begin // SECTOR_BYTES + 1) * SECTOR_BYTES, end, SECTOR_BYTES), end)):
-        left, sector = file.read(low, high), (file, low // SECTOR_BYTES)
+    begin = call.offset
+    end = begin + len(call.data)
+    boundaries = range((begin // SECTOR_BYTES + 1) * SECTOR_BYTES, end, SECTOR_BYTES)
+    survived = []
+    for low, high in pairwise((begin, *boundaries, end)):
+        left = file.read(low, high)
+        sector = (file, low // SECTOR_BYTES)
         if left == call.data[low - begin : high - begin]:
             kept.add(sector)
-        there.append((sector in kept and high <= file.size_bytes) or left == was.read(low, high))
-    return "" if all(there) else "TORN" if any(there) else "LOST"
+        survived.append((sector in kept and high <= file.size_bytes) or left == was.read(low, high))
+    if all(survived):
+        return ""
+    return "TORN" if any(survived) else "LOST"

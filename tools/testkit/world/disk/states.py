@@ -173,15 +173,22 @@ class DiskStates:
         self._kept = DiskState(self._losing(()), {at: file.kept for at, file in self._files.items()})
 
     def __iter__(self) -> Iterator[tuple[str, DiskState]]:
-        """Each with its name: lost, kept, state3, state4 and so on."""
-        seen, repeats, number = set(), 0, 2
+        """Yield each distinct state with its name: lost, kept, state3, state4 and so on."""
+        seen = set()
+        repeats = 0
+        number = 2  # "lost" and "kept" count as the first two
         others = (one for state in self._every() for one in (self._drawn(), state))  # a sample has some of each
         for state in chain((self._lost, self._kept), self._singles(), others):
             if (key := self._key(state)) not in seen:
                 seen.add(key)
-                name = "lost" if state is self._lost else "kept" if state is self._kept else ""
-                repeats, number = 0, number + (not name)
-                yield name or f"state{number}", state
+                repeats = 0
+                if state is self._lost:
+                    yield "lost", state
+                elif state is self._kept:
+                    yield "kept", state
+                else:
+                    number += 1
+                    yield f"state{number}", state
             elif (repeats := repeats + 1) == MOST_REPEATS:
                 self.exact = False
                 return

@@ -170,7 +170,9 @@ def _begin(environment: Any, db: Any = None, parent: Any = None, write: bool = F
 
 
 def _stand_in(database: str, cls: type, name: str) -> Method:
-    real, call = vars(cls)[name], "commit" if name == "__exit__" else name
+    """Return the replacement for a method of a database: it adds crash points, and in a thread the time of a sync."""
+    real = vars(cls)[name]
+    call = "commit" if name == "__exit__" else name
     in_parts: dict[str, Method] = {"executemany": _by_row, "executescript": _by_statement}
 
     @wraps(real)
@@ -185,6 +187,7 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
         ):
             return real(*args, **options)
         if name in EXECUTES and cls is not sqlite3.Cursor:
+            # A connection's methods are shortcuts for a new cursor's, and `in_parts` needs that cursor.
             return getattr(sqlite3.Connection.cursor(args[0]), name)(*args[1:], **options)
         if not host.system.pace.in_thread or not host.disk.has_databases:
             return with_points(host, *args, **options)
@@ -192,7 +195,11 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
         with _no_waiting(args[0]) if host.system.on_asyncio and database == "SQLite" else nullcontext():
             result = with_points(host, *args, **options)
         after = _progress(host, args[0])
-        if after != before if after is not None else call == "commit":  # with `autocommit=False` the next one has begun
+        if after is None:  # a transaction is open, but with `autocommit=False` a commit begins the next one
+            has_committed = call == "commit"
+        else:
+            has_committed = after != before
+        if has_committed:
             host.system.pace.asleep_s += host.system.pace.sync_s()
         return result
 
@@ -206,12 +213,14 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
             _uses_foreign(host, database)
             return real(*args, **options)
         moments.about_to(f"in {call} of {database}")
-        moments.log(f"{database}: {_short(args[1]) if name in ('execute', 'executemany') and args[1:] else call}")
+        has_statement = name in ("execute", "executemany") and args[1:]
+        moments.log(f"{database}: {_short(args[1]) if has_statement else call}")
         if host.disk.has_databases:
             moments.no_point(
                 f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"
             )
-        run = in_parts.get(name, _whole) if moments.swept and not moments.callbacks else _whole
+        may_crash_inside = moments.swept and not moments.callbacks  # a database cannot be closed while it calls back
+        run = in_parts.get(name, _whole) if may_crash_inside else _whole
         return run(moments, real, *args, **options)
 
     return method

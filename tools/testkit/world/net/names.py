@@ -84,7 +84,9 @@ class Names(trio.abc.HostnameResolver):
         """As `socket.getnameinfo`."""
         ip = self.find(address[0], 0, flags=socket.AI_NUMERICHOST)[0][4][0]
         host = self.net._addresses.get(ip)
-        name = "localhost" if ip in ("127.0.0.1", "::1") else None if host is None else host.name
+        name = None if host is None else host.name
+        if ip in ("127.0.0.1", "::1"):
+            name = "localhost"
         if flags & socket.NI_NAMEREQD and (name is None or flags & socket.NI_NUMERICHOST):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return (ip if name is None or flags & socket.NI_NUMERICHOST else name), str(address[1])

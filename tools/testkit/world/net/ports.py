@@ -151,9 +151,11 @@ class Ports:
         return exact or claims
 
     def listener_at(self, address: Address) -> Listener | None:
-        """Who gets a connection to an address; one of several by chance (SO_REUSEPORT)."""
-        found = [claim.user for claim in self._at("tcp", address) if isinstance(claim.user, Listener)]
-        return found[0] if len(found) == 1 else self._rng.choice(found) if found else None
+        """Choose who gets a connection to an address; one of several by chance (SO_REUSEPORT)."""
+        listeners = [claim.user for claim in self._at("tcp", address) if isinstance(claim.user, Listener)]
+        if not listeners:
+            return None
+        return listeners[0] if len(listeners) == 1 else self._rng.choice(listeners)
 
     def udp_port_at(self, address: Address) -> UdpPort | None:
         """Who gets a datagram to an address."""
@@ -164,5 +166,7 @@ class Ports:
         """The IP address that another host sees when this one talks to `target`."""
         if target.startswith("127.") or target in ("::1", *ANYWHERE):
             return "::1" if ":" in target else "127.0.0.1"
+        if target in self.addresses:
+            return target
         same_kind = [address for address in self.addresses if (":" in address) == (":" in target)]
-        return target if target in self.addresses else same_kind[0] if same_kind else fail(errno.ENETUNREACH)
+        return same_kind[0] if same_kind else fail(errno.ENETUNREACH)

@@ -199,7 +199,9 @@ class Socket(RealSocket):
         ip, port = address
         if self._family is socket.AF_INET:
             return ip, port
-        return (ip if ":" in ip else "::" if ip == "0.0.0.0" else f"::ffff:{ip}"), port, 0, 0
+        if ":" not in ip:  # an IPv4 address, seen through an IPv6 socket
+            ip = "::" if ip == "0.0.0.0" else f"::ffff:{ip}"
+        return ip, port, 0, 0
 
     def inward(self, address: Any) -> tuple[str, int]:
         """An address that the program gave, with names looked up."""

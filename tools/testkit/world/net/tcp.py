@@ -457,7 +457,12 @@ class End(Waitable):
             peer.answer_with_reset()
             return
         size = b"" if self._tls or packet is FIN or packet is RESET else b"%d" % len(packet)
-        kind = "end" if packet is FIN else "reset" if packet is RESET else "data"
+        if packet is FIN:
+            kind = "end"
+        elif packet is RESET:
+            kind = "reset"
+        else:
+            kind = "data"
         net._trace.add(kind, net._clock.now, self.label, peer.label, size)
         peer.take(packet)
         if not net._reaches(peer.host, self.host):
@@ -469,7 +474,9 @@ class End(Waitable):
 
     @staticmethod
     def _name_of(packet: bytes) -> str:
-        return "the end of the data" if packet is FIN else "a reset" if packet is RESET else "data"
+        if packet is FIN:
+            return "the end of the data"
+        return "a reset" if packet is RESET else "data"
 
     def take(self, packet: bytes) -> None:
         """A packet of the other side has arrived."""

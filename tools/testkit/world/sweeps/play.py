@@ -208,7 +208,10 @@ class Play(trio.abc.Instrument):
             self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
         elif stage < len(self.cuts) and number == self.cuts[stage].number:
             cut = self.cuts[stage]
-            if cut.loss not in kinds if kinds else cut.loss in KINDS:
+            # A point without `kinds` is for power cuts, whose `loss` names a disk state and not a kind of fault.
+            is_power_cut = cut.loss not in KINDS
+            fits_point = (cut.loss in kinds) if kinds else is_power_cut
+            if not fits_point:
                 self._no_state = f"Point {cut.point} has no {cut.loss}: it is for {', '.join(kinds) or 'crashes'}."
                 return None
             self.struck.append(point)

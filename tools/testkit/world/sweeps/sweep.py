@@ -301,28 +301,46 @@ class Sweep:
         return not self.gaps and 0 < done == sum(stage.found for stage in self._stages)
 
     def summary(self) -> str:
-        """What was tried and what was not, in one line."""
+        """Say what was tried and what was not, in one line."""
         if not self._stages:
-            why = "fails" if self.first.error else "is skipped" if self.first.skipped else ""
             fault = "crash" if tuple(self.kinds) == ("crash",) else "fault"
-            return f"no point was tried{why and f': the test {why} before any {fault} of the sweep'}"
+            if self.first.error:
+                return f"no point was tried: the test fails before any {fault} of the sweep"
+            if self.first.skipped:
+                return f"no point was tried: the test is skipped before any {fault} of the sweep"
+            return "no point was tried"
         names = (", ".join(self._names), "the recoveries, each up to its first send")
         points = ", and ".join(stage.text(of) for stage, of in zip(self._stages, names, strict=False))
-        is_bound = self._runs == self._bound() and any(s.waiting or len(s.chosen) < s.found for s in self._stages)
-        faults = self._faults.total()
-        tried = [_some(self._states, "disk state")] if self._states or not faults else []
-        each = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
-        tried += [f"{_some(faults, 'fault')} ({each})"] if faults else []
-        extent = ("all " if self.is_whole else "") + ("a sample of " if is_bound else "")
-        runs = "" if self._runs == self._states + faults else f", in {_some(self._runs, 'run')}"
-        parts = [f"{points}, {extent}{' and '.join(tried)}{runs}"]
-        parts += [f"for more, set `runs=` above {self._runs}"] if is_bound else []
-        parts += [f"the test fails at {_some(self._failed_points, 'point')}"] if self.failures else []
+        has_untried = any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
+        is_out_of_runs = self._runs == self._bound() and has_untried
+        extent = "all " if self.is_whole else ""
+        if is_out_of_runs:
+            extent += "a sample of "
+        parts = [f"{points}, {extent}{self._counts_text()}"]
+        if is_out_of_runs:
+            parts.append(f"for more, set `runs=` above {self._runs}")
+        if self.failures:
+            parts.append(f"the test fails at {_some(self._failed_points, 'point')}")
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
             parts.append(f"it skips itself at {skipped}")
-        parts += ["stopped early"] if self._stopped and any(stage.waiting for stage in self._stages) else []
+        if self._stopped and any(stage.waiting for stage in self._stages):
+            parts.append("stopped early")
         gaps = [f"not tried: {gap}" for gap in sorted(self.gaps)]
         return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
+
+    def _counts_text(self) -> str:
+        """Say how many disk states and other faults were tried, and in how many runs if that number differs."""
+        faults = self._faults.total()
+        counts = []
+        if self._states or not faults:
+            counts.append(_some(self._states, "disk state"))
+        if faults:
+            by_kind = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
+            counts.append(f"{_some(faults, 'fault')} ({by_kind})")
+        text = " and ".join(counts)
+        if self._runs != self._states + faults:
+            text += f", in {_some(self._runs, 'run')}"
+        return text
 
     def _kinds_left_out(self) -> list[str]:
         """Return a remark on the kinds that a reader could expect in a group that the test has named."""
