@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from shardkv.tools.testkit.powercut.campaign import Recorded, Witness
-from shardkv.tools.testkit.powercut.recording import MARKS_FILE, read_recording, record
+from shardkv.tools.testkit.powercut.recording import read_recording, record
 from tests.powercut.child import Child
 from tests.powercut.peer import RECORDED, PeerWitness, drive
 from tests.powercut.peer_load import GID
@@ -26,6 +26,8 @@ from tests.powercut.store import StoreWitness
 STATES = {"store": 2500, "folder": 1500, "shared": 1500, "peer": 1500}
 """How many different states a campaign looks at, unless told otherwise."""
 ROOT_NAME = "disk"
+MARKS_FILE = "marks"
+"""The name of the file of marks, beside the recorded directory."""
 ABOUT, TRACE = "recording.json", "trace"
 STORE_S = 120.0
 """The longest that the recording of a store may take."""

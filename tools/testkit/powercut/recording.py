@@ -138,8 +138,6 @@ def calls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool,
             yield begins, found[began]
 
 
-MARKS_FILE = "marks"
-"""The usual name of a file of marks, beside the recorded directory."""
 SHARED_FILES = ("lock.mdb", "-shm")
 """Ends of the names of files that LMDB and SQLite write through memory. After a crash they make them anew."""
 

@@ -47,7 +47,6 @@ from shardkv.raftlog.types import LEVEL, MAX_VOTERS, InitialState, LogId, Member
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cluster.cut_file import DiskFaults
-from shardkv.tools.cluster.procedures.empty_peer import join_first, wait_for_disk
 from shardkv.tools.common.cuts import Hosts
 from shardkv.tools.testkit.harness.crash_points import STOPPED
 from shardkv.tools.testkit.sim_cluster.client import CommandServer, GroupClient
@@ -59,7 +58,7 @@ from shardkv.tools.testkit.sim_cluster.node import SimNode
 from shardkv.tools.testkit.sim_cluster.real_peer import empty, start_real_peer
 from shardkv.tools.testkit.sim_cluster.tcp import CLUSTER, PORT, TOKENS, TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
-from shardkv.tools.testkit.world import HostCrashed, World
+from shardkv.tools.testkit.world import World
 
 T = TypeVar("T")
 
@@ -231,35 +230,6 @@ class SimGroup:
             del self._world._disks[place]
         self._world._pasts.pop(self.names[peer], None)
         self._world._cut_entries.pop(self.names[peer], None)
-
-    async def _start_empty(self, peer: int, *, found: str = "", heal: bool = False) -> None:
-        """In a world with TCP: lose the disks of a peer, and run it as `serve` without a file does. Returns when it has
-        started from a new disk. If this is cancelled, the peer is down. If its host goes down, it begins again."""
-        world, name = self._world, self.names[peer]
-        self._lose_disks(peer)
-        self._known.pop(name, None)
-        while True:
-            host = world._host(name)
-            assert isinstance(host, TcpHost)
-            host._crash_peer, host._start_peer = partial(world.net.crash, name), lambda: None
-            settings = self._settings(peer, host, self._machine())
-            settings = replace(settings, incarnations={**settings.incarnations, peer: 1}, found=found, heal=heal)
-            try:
-                made, at = await host.machine.run(wait_for_disk, settings, lambda event: None)
-                break
-            except HostCrashed:
-                await trio.sleep(1.0)
-            finally:
-                world.net.crash(name)
-        if at is None:
-            self._start_new(peer)
-        else:
-            self._incarnations[peer] = made.incarnation
-            self._succeed(peer, at)
-        if self._gid and found == "cluster":
-            host = world.net.hosts[name]
-            assert isinstance(host, TcpHost)
-            host.run(partial(join_first, self._settings(peer, host, self._machine()), lambda event: None))
 
     def _start_new(self, peer: int) -> None:
         """Start a peer with new, empty disks, like `serve --new`. What it had is lost."""

@@ -25,8 +25,10 @@ from shardkv.tools.cluster.remote.unfinished import Situation
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.watch import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.tools.testkit.world import HostCrashed
 from tests.support.campaigns import CAMPAIGN
 
 pytestmark = pytest.mark.virtual
@@ -44,12 +46,42 @@ def play(story: Story, controllers: int = 1, replicas: int = 3, seed: int = 0) -
     simulate(body, seed=seed, tcp=True, limit_s=300)
 
 
+async def start_empty(group: SimGroup, peer: int, *, found: str = "", heal: bool = False) -> None:
+    """In a world with TCP: lose the disks of a peer, and run it as `serve` without a file does. Returns when it has
+    started from a new disk. If this is cancelled, the peer is down. If its host goes down, it begins again."""
+    world, name = group._world, group.names[peer]
+    group._lose_disks(peer)
+    group._known.pop(name, None)
+    while True:
+        host = world._host(name)
+        assert isinstance(host, TcpHost)
+        host._crash_peer, host._start_peer = partial(world.net.crash, name), lambda: None
+        settings = group._settings(peer, host, group._machine())
+        settings = replace(settings, incarnations={**settings.incarnations, peer: 1}, found=found, heal=heal)
+        try:
+            made, at = await host.machine.run(empty_peer.wait_for_disk, settings, lambda event: None)
+            break
+        except HostCrashed:
+            await trio.sleep(1.0)
+        finally:
+            world.net.crash(name)
+    if at is None:
+        group._start_new(peer)
+    else:
+        group._incarnations[peer] = made.incarnation
+        group._succeed(peer, at)
+    if group._gid and found == "cluster":
+        host = world.net.hosts[name]
+        assert isinstance(host, TcpHost)
+        host.run(partial(empty_peer.join_first, group._settings(peer, host, group._machine()), lambda event: None))
+
+
 @asynccontextmanager
 async def emptied(group: SimGroup, peers: Iterable[int], **options: object) -> AsyncIterator[None]:
     async with trio.open_nursery() as nursery:
         for peer in peers:
             group._lose_disks(peer)
-            nursery.start_soon(partial(group._start_empty, peer, **options))
+            nursery.start_soon(partial(start_empty, group, peer, **options))
         yield
         nursery.cancel_scope.cancel()
 
@@ -86,7 +118,7 @@ async def one_is_lost(cluster: SimCluster) -> None:
         assert "--heal" in health.empty["server-1-0"] and health.groups[1].problems[0] == {"empty": ""}
         assert not health.is_fine() and not health.steps and health.groups[1].survives() == 0
         assert await read(cluster) == b"kept"
-    await group._start_empty(0, found="cluster", heal=True)
+    await start_empty(group, 0, found="cluster", heal=True)
     await cluster._world._until(lambda: votes(group, 0), 0.1)
     group.crash(1)
     assert await read(cluster) == b"kept"
@@ -147,7 +179,7 @@ def test_a_first_start_in_any_order_makes_a_configuration_only_if_asked(seed: in
         peers = [(group, peer) for group in (cluster.group(0), cluster.group(1)) for peer in group.names]
         async with trio.open_nursery() as nursery:
             for group, peer in rng.sample(peers, len(peers)):
-                nursery.start_soon(partial(group._start_empty, peer, found=found, heal=True))
+                nursery.start_soon(partial(start_empty, group, peer, found=found, heal=True))
                 await trio.sleep(rng.choice((0, 0.01, 1)) * rng.random())
         await cluster.group(1).wait_leader()
         await trio.sleep(empty_peer.HEARD_S + 3)
@@ -233,7 +265,7 @@ async def a_fourth_is_started(cluster: SimCluster) -> None:
 
     await waits("run `shardkv peer add server-1-3 --address ")
     await change(Method.PEER_ADD, [3, 77])
-    await group._start_empty(3)
+    await start_empty(group, 3)
     await cluster._world._until(lambda: group.peers[0].node.core.state.committed_membership.is_voter(3), 0.1)
     assert group._incarnations[3] == 78
     group.crash(3)
@@ -333,7 +365,7 @@ async def one_after_the_other(rng: Random, cluster: SimCluster) -> None:
     async def lose(peer: int, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
         with trio.CancelScope() as scope:
             task_status.started(scope)
-            await group._start_empty(peer, found="cluster", heal=True)
+            await start_empty(group, peer, found="cluster", heal=True)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(count)
