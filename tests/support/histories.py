@@ -1,6 +1,13 @@
-"""A right and a wrong history in Jepsen's format."""
+"""A right and a wrong history in Jepsen's format, and readers for single formats."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from shardkv.tools.testkit.history.edn import read_edn
+from shardkv.tools.testkit.history.history import DECODER, OPS, BadHistory, Op, op_of
+from shardkv.tools.testkit.history.jepsen import Events
+from shardkv.tools.testkit.history.search import Model
 
 REGISTER = """\
 {:type :invoke, :f :read, :value nil, :process 0, :time 1000000, :index 0}
@@ -16,3 +23,24 @@ REGISTER = """\
 """
 RIGHT = REGISTER + "{:type :ok, :f :read, :value 4, :process 0, :time 7000000, :index 10}\n"
 WRONG = REGISTER + "{:type :ok, :f :read, :value 3, :process 0, :time 7000000, :index 10}\n"
+
+
+def read_history(lines: Iterable[str], ops: Iterable[str] = OPS) -> Iterator[Op]:
+    """Read the operations of a file. Empty lines are skipped. `ops` are the names that operations may have; if there are
+    none, every name is allowed. Raises `BadHistory`."""
+    names = tuple(ops)
+    for number, line in enumerate(lines, 1):
+        if not line.strip():
+            continue
+        try:
+            row = DECODER.decode(line)
+            if not isinstance(row, dict):
+                raise BadHistory("no JSON object")
+            yield op_of(row, names)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise BadHistory(f"line {number}: {error}") from error
+
+
+def read_jepsen(text: str, model: Model, *, by_key: bool = False) -> list[Op]:
+    """Read the operations of a `history.edn`. See `Events`."""
+    return Events(read_edn(text), model, by_key=by_key).ops

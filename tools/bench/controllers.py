@@ -372,7 +372,11 @@ def controllers_grids(report: Report) -> Sequence[Grid]:
         for result in report.results:
             if result["network"] != net:
                 continue
-            missing = "n/a" if not result["case"] else "failed" if result["error"] and not result["figures"] else None
+            missing = None
+            if not result["case"]:  # see `Case.exists`
+                missing = "n/a"
+            elif result["error"] and not result["figures"]:
+                missing = "failed"
             cells = [missing or figure(result["figures"], name, form) for _, name, form in _COLUMNS]
             grid.add(_store(result), result["down"], *cells)
         grids.append(grid)

@@ -16,8 +16,8 @@ import trio.testing
 from shardkv.errors import NoKey, VersionMismatch
 from shardkv.tools.chaos.load import KEYS, Bulk, KvShape, KvWorkload, LoadClient, Meter, usual_workload
 from shardkv.tools.chaos.system import Member, ServerProcess, System
-from shardkv.tools.testkit.history.history import read_history
 from shardkv.tools.testkit.history.models import CounterModel, RegisterModel
+from tests.support.histories import read_history
 
 pytestmark = pytest.mark.virtual
 

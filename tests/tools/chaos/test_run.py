@@ -25,7 +25,7 @@ from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.inspect.judge.verdict import findings as findings_in
-from shardkv.tools.testkit.history.history import read_history
+from tests.support.histories import read_history
 from tests.tools.inspect.small_peer import make_peer
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=1, shards=2)

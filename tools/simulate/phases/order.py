@@ -61,7 +61,12 @@ Phase = Callable[[Calm], Steps]
 def _drill(calm: Calm) -> Steps:
     nemesis, shape, cluster = calm.nemesis, calm.nemesis.shape, calm.nemesis.cluster
     rng = nemesis.world.rng("drill")
-    drills = DRILLS if rng.random() < DRILL_SHARE else THREE_GROUPS if shape.groups >= 3 else {}
+    if rng.random() < DRILL_SHARE:
+        drills = DRILLS
+    elif shape.groups >= 3:
+        drills = THREE_GROUPS  # few worlds have three groups, so each of them gets a drill
+    else:
+        drills = {}
     if shape.ends_nearly_full or not drills:
         return
     name = rng.choice(list(drills))

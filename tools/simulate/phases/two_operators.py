@@ -135,7 +135,8 @@ class TwoOperators:
         shards = (await control.query(1)).shards_of(2)
         rows = {shard: await self._kv.get(KEYS[shard], default=None) for shard in shards}
         right = {shard for shard, row in rows.items() if (row and row.value) == value}
-        promised = (plan.sources if plan else ()) if self._cancelled else shards  # a cancel keeps what was copied
+        copied = plan.sources if plan else ()
+        promised = copied if self._cancelled else shards  # a cancel keeps what was copied
         if not right or not right.issuperset(promised):
             raise FalseReport(f"a recovery from a copy with {value!r} has succeeded, but the shards have {rows}")
 

@@ -34,8 +34,8 @@ DISCARD = object()
 def read_edn(text: str) -> Iterator[Any]:
     """Read all values of a text. Raises `BadHistory`, which names the line."""
     place = 0
-    outer: list[tuple[str, list[Any]]] = []
-    items: list[Any] = []
+    outer: list[tuple[str, list[Any]]] = []  # of each open collection: its opening token, and the items before it
+    items: list[Any] = []  # of the innermost open collection, or of the top level
     try:
         while place < len(text):
             token = TOKEN.match(text, place)
@@ -54,14 +54,15 @@ def read_edn(text: str) -> Iterator[Any]:
                     opened, before = outer.pop()
                     _add(before, _collection(opened, items))
                     items = before
-                case "discard":
+                case "discard":  # `#_` comments out the next value, and `^` makes it metadata
                     items.append(DISCARD)
-                case "printed":
+                case "printed":  # no EDN, so it stays text
                     _add(items, word)
                 case "text" | "atom":
                     _add(items, _atom(word))
             place = token.end()
-            if not outer and items and items[-1] is not DISCARD:
+            has_whole_value = not outer and items and items[-1] is not DISCARD
+            if has_whole_value:
                 yield from items
                 items.clear()
         if outer:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -71,14 +71,14 @@ class Op:
             asked += f" {text_of(self.value)}"
         if self.version is not None:
             asked += f" if version {self.version}"
-        told = self.result
+        outcome = self.result
         if self.result == "ok" and self.op == "get":
-            told = f"{text_of(self.value)}"
+            outcome = f"{text_of(self.value)}"
         elif self.answer is not NOT_TOLD:
-            told = f"{text_of(self.answer)}"
+            outcome = f"{text_of(self.answer)}"
         if self.now is not None:
-            told += f", version {self.now}"
-        return f"{client}: {asked} -> {told} {self._times()}"
+            outcome += f", version {self.now}"
+        return f"{client}: {asked} -> {outcome} {self._times()}"
 
     def _times(self) -> str:
         return f"[{self.start:.4f}..{'never' if self.end == FOREVER else f'{self.end:.4f}'}]"
@@ -232,11 +232,12 @@ def check_depth(value: Any) -> None:
     """Raise `BadHistory` if a value of JSON is nested too deeply."""
     inner = [value]
     for _ in range(DEPTH_MAX + 1):
-        if not (
-            lists := [one.values() if isinstance(one, dict) else one for one in inner if isinstance(one, dict | list)]
-        ):
+        containers = [item for item in inner if isinstance(item, dict | list)]
+        if not containers:
             return
-        inner = [item for items in lists for item in items]
+        inner = []
+        for container in containers:
+            inner.extend(container.values() if isinstance(container, dict) else container)
     raise BadHistory(TOO_DEEP)
 
 
@@ -245,7 +246,10 @@ def to_line(op: Op) -> str:
     row: dict[str, Any] = {"client": op.client, "op": op.op}
     _put_bytes(row, "key", op.key)
     if op.value is not None:
-        _put_bytes(row, "value", op.value) if op.op in OPS else row.update(value=_plain(op.value))
+        if op.op in OPS:
+            _put_bytes(row, "value", op.value)
+        else:
+            row["value"] = _plain(op.value)
     if op.version is not None:
         row["version"] = op.version
     answered = op.end != FOREVER
@@ -278,22 +282,6 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def read_history(lines: Iterable[str], ops: Iterable[str] = OPS) -> Iterator[Op]:
-    """Read the operations of a file. Empty lines are skipped. `ops` are the names that operations may have; if there are
-    none, every name is allowed. Raises `BadHistory`."""
-    names = tuple(ops)
-    for number, line in enumerate(lines, 1):
-        if not line.strip():
-            continue
-        try:
-            row = DECODER.decode(line)
-            if not isinstance(row, dict):
-                raise BadHistory("no JSON object")
-            yield op_of(row, names)
-        except (ValueError, TypeError, RecursionError) as error:
-            raise BadHistory(f"line {number}: {error}") from error
-
-
 def known_operation(name: object, ops: tuple[str, ...]) -> str:
     """The name of an operation. Raises `BadHistory` if it is not one of `ops`."""
     if not isinstance(name, str) or (ops and name not in ops):
@@ -307,8 +295,8 @@ def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     unknown = sorted(set(row) - (KEY_VALUE if kind in OPS else OPERATION))
     if unknown:
         raise BadHistory(f"unknown field {unknown[0]!r}")
-    start, end = _time(row, "start"), row.get("end")
-    end = FOREVER if end is None else _time(row, "end")
+    start = _time(row, "start")
+    end = FOREVER if row.get("end") is None else _time(row, "end")
     if end < start:
         raise BadHistory(f"it ends at {end} before it starts at {start}")
     result = "maybe" if row.get("result") is None else row["result"]
@@ -319,17 +307,23 @@ def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     if happened not in (None, True, False):
         raise BadHistory("happened is true, false or null")
     _check_outcome(row, kind, result, end)
-    result = "maybe" if end == FOREVER and happened else result
-    client, key = str(row.get("client", "")), _bytes(row, "key")
+    if end == FOREVER and happened:
+        result = "maybe"  # the client got no reply, so an "ok" only repeats `happened`
+    client = str(row.get("client", ""))
+    key = _bytes(row, "key")
     if kind not in OPS:
-        value, answer = frozen(row.get("value")), frozen(row.get("answer", NOT_TOLD))
+        value = frozen(row.get("value"))
+        answer = frozen(row.get("answer", NOT_TOLD))
+        # Other objects have no versions, and need a key only if there are several.
         return Op(client, kind, key or b"", value, None, start, end, result, None, happened, answer)
+
     if key is None:
         raise BadHistory("there is no key")
     value = _bytes(row, "value")
     if value is None and (kind == "put" or (kind, result) == ("get", "ok")):
         raise BadHistory(f"a {kind} needs a value")
-    if (kind, result) in (("get", "mismatch"), ("get", "maybe")) and end != FOREVER:
+    # A get has no condition that could mismatch, and no effect that could be in doubt.
+    if kind == "get" and result in ("mismatch", "maybe") and end != FOREVER:
         raise BadHistory(f"the result of a get is not {result!r}")
     return Op(client, kind, key, value, _count(row, "version"), start, end, result, _count(row, "now"), happened)
 
@@ -337,16 +331,29 @@ def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
 def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> None:
     """Refuse what contradicts the result, or says nothing without one."""
     given = {name.removesuffix("_hex") for name, value in row.items() if value is not None}
-    if end == FOREVER and result not in ("maybe", "failed") and not row.get("happened"):
+    # Some programs write all fields of a struct, with 0 or "" in the unused ones.
+    filled = {name.removesuffix("_hex") for name, value in row.items() if value}
+    happened = row.get("happened")
+
+    needs_reply = result not in ("maybe", "failed") and not happened
+    if needs_reply and end == FOREVER:
         raise BadHistory(f"the result is {result!r}, but there is no end: without one, the answer cannot be checked")
-    filled = {name.removesuffix("_hex") for name, value in row.items() if value}  # others write all fields of a struct
-    told = (filled if end == FOREVER else given) & {"answer", "now", *(("value",) if kind == "get" else ())}
-    if told and "result" not in given and "happened" not in given:
+
+    reply_fields = {"answer", "now", "value"} if kind == "get" else {"answer", "now"}
+    # If a reply came, even 0 or "" may be its answer.
+    recorded = reply_fields & (filled if end == FOREVER else given)
+    if recorded and "result" not in given and "happened" not in given:
         raise BadHistory(
-            f'there is no result, so {min(told)} would not be checked: add "result": "ok" if it is the answer'
+            f'there is no result, so {min(recorded)} would not be checked: add "result": "ok" if it is the answer'
         )
-    if row.get("happened") is not None and result != "maybe" and row["happened"] != (result == "ok"):
+    if happened is not None and result != "maybe" and happened != (result == "ok"):
         raise BadHistory(f"happened contradicts the result {result!r}")
+    _check_unused_fields(row, kind, result, filled)
+
+
+def _check_unused_fields(row: dict[str, Any], kind: str, result: str, filled: set[str]) -> None:
+    """Raise `BadHistory` if a get or delete has `filled` a field that the checker would ignore."""
+    # A version that only repeats `now` is checked there.
     if kind == "get" and "version" in filled and row["version"] != row.get("now"):
         raise BadHistory("a get has no condition, so version would not be checked: put what it found into now")
     if kind == "get" and result == "no key" and filled & {"value", "now"}:

@@ -74,12 +74,16 @@ def _limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
 
 def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
     """Read our format or Jepsen's, as JSON or EDN. Raises `BadHistory`."""
-    if not JSON.match(text) and EDN.match(text):
-        return _of_jepsen(Events(read_edn(text), model, by_key=by_key), model)
-    if not JSON.match(text) and TABLE.match(text[:200]):
-        raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
+    if not JSON.match(text):
+        if EDN.match(text):
+            return _of_jepsen(Events(read_edn(text), model, by_key=by_key), model)
+        if TABLE.match(text[:200]):
+            raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
+    # Text of no known format also comes here, and gets the error of the JSON decoder.
     rows = list(_json_rows(text))
-    if rows and "type" in rows[0][1] and "op" not in rows[0][1]:
+    first_row = rows[0][1] if rows else {}
+    is_jepsen_event = "type" in first_row and "op" not in first_row
+    if is_jepsen_event:
         return _of_jepsen(Events((row for _, row in rows), model, by_key=by_key), model)
     ops = []
     for place, row in rows:
@@ -118,22 +122,33 @@ def _some(names: set[str]) -> str:
 
 def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
     """All objects with their places: one on each line, each on several lines, or all in arrays."""
-    at, line, counted = 0, 1, 0
-    while (space := SPACE.match(text, at)) and (begin := space.end()) < len(text):
-        line, counted = line + text.count("\n", counted, begin), begin
-        try:
-            found, at = DECODER.raw_decode(text, begin)
-            if text.count("[", begin, at) + text.count("{", begin, at) > DEPTH_MAX:
-                check_depth(found)
-        except json.JSONDecodeError as error:
-            place = error.lineno if text[begin] == "[" or text[begin : begin + 2] == "{\n" else line
-            raise BadHistory(f"line {place}: no JSON: {error.msg}") from error
-        except RecursionError as error:
-            raise BadHistory(f"line {line}: {TOO_DEEP}") from error
-        except ValueError as error:
-            raise BadHistory(f"line {line}: {error}") from error
-        for number, row in enumerate(found if isinstance(found, list) else (found,), 1):
-            where = f"item {number} of the array at line {line}" if isinstance(found, list) else f"line {line}"
+    end = counted_until = 0
+    line = 1
+    while (space := SPACE.match(text, end)) and (begin := space.end()) < len(text):
+        line += text.count("\n", counted_until, begin)
+        counted_until = begin
+        value, end = _json_value(text, begin, line)
+        is_array = isinstance(value, list)
+        for number, row in enumerate(value if is_array else (value,), 1):
+            where = f"item {number} of the array at line {line}" if is_array else f"line {line}"
             if not isinstance(row, dict):
                 raise BadHistory(f"{where}: no JSON object")
             yield where, row
+
+
+def _json_value(text: str, begin: int, line: int) -> tuple[Any, int]:
+    """Decode the value at offset `begin`, which is on `line`, and return it with its end. Raises `BadHistory`."""
+    try:
+        value, end = DECODER.raw_decode(text, begin)
+        may_be_too_deep = text.count("[", begin, end) + text.count("{", begin, end) > DEPTH_MAX
+        if may_be_too_deep:
+            check_depth(value)
+    except json.JSONDecodeError as error:
+        # If a line of JSON Lines is cut off, the decoder may notice only on the next one.
+        may_span_lines = text.startswith(("[", "{\n"), begin)
+        raise BadHistory(f"line {error.lineno if may_span_lines else line}: no JSON: {error.msg}") from error
+    except RecursionError as error:
+        raise BadHistory(f"line {line}: {TOO_DEEP}") from error
+    except ValueError as error:  # such as the `BadHistory` of `DECODER` and `check_depth`, which names no line
+        raise BadHistory(f"line {line}: {error}") from error
+    return value, end

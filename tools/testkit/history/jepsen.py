@@ -12,7 +12,6 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
-from shardkv.tools.testkit.history.edn import read_edn
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, BadHistory, Op, frozen, known_operation, text_of
 from shardkv.tools.testkit.history.linearizability import VersionedModel
 from shardkv.tools.testkit.history.models import is_ours
@@ -28,9 +27,15 @@ OURS = frozenset(("answer", "result", "version", "now", "happened"))
 Event = dict[Any, Any]
 
 
-def read_jepsen(text: str, model: Model, *, by_key: bool = False) -> list[Op]:
-    """Read the operations of a `history.edn`. See `Events`."""
-    return Events(read_edn(text), model, by_key=by_key).ops
+def _without_nemesis(forms: Iterable[Any]) -> list[tuple[int, Event]]:
+    """Number the events, and drop those of Jepsen's fault injector. Raises `BadHistory` if one has no valid type."""
+    events: list[Any] = []
+    for form in forms:
+        events.extend(form if isinstance(form, tuple | list) else (form,))
+    for number, event in enumerate(events, 1):
+        if not isinstance(event, dict) or not isinstance(kind := event.get("type"), str) or kind not in EVENTS:
+            raise BadHistory(f"event {number} has no :type of {', '.join(EVENTS)}: {text_of(frozen(event)):.80}")
+    return [(number, event) for number, event in enumerate(events, 1) if event.get("process") != "nemesis"]
 
 
 class Events:
@@ -47,24 +52,28 @@ class Events:
         self._model = model
         self._by_key = by_key
         self._running: dict[str, int] = {}
-        self._clients, self._keys, self._values = _Names(), _Names(), _Names()
-        events = [event for form in forms for event in (form if isinstance(form, tuple | list) else (form,))]
-        for number, event in enumerate(events, 1):
-            if not isinstance(event, dict) or not isinstance(kind := event.get("type"), str) or kind not in EVENTS:
-                raise BadHistory(f"event {number} has no :type of {', '.join(EVENTS)}: {text_of(frozen(event)):.80}")
-        clients = [(number, event) for number, event in enumerate(events, 1) if event.get("process") != "nemesis"]
-        for (number, event), time in zip(clients, _times([event for _, event in clients]), strict=True):
+        """By client: the index in `ops` of the operation that it has begun."""
+        self._clients = _Names()
+        self._keys = _Names()
+        self._values = _Names()
+        numbered = _without_nemesis(forms)
+        times = _times([event for _, event in numbered])
+        for (number, event), time in zip(numbered, times, strict=True):
             try:
                 self._event(event, time)
             except ValueError as error:
                 raise BadHistory(f"event {number}: {error}") from error
 
     def _event(self, event: Event, time: float) -> None:
-        process, ops = frozen(event.get("process", 0)), self._model.ops
-        client, invoked = self._clients.of(process), event["type"] == "invoke"
+        """Begin or end an operation, unless the event is not a client's."""
+        process = frozen(event.get("process", 0))
+        client = self._clients.of(process)
+        ops = self._model.ops
         name = event.get("f", ops[0] if len(ops) == 1 else None)  # histories for Elle may leave it out
+        # Jepsen numbers its clients. A process with a name may be a client too, or something like a second nemesis.
+        is_surely_client = isinstance(process, int) or client in self._running
         is_foreign = event["type"] == "info" or (ops and name not in ops)
-        if is_foreign and not isinstance(process, int) and client not in self._running:
+        if is_foreign and not is_surely_client:
             self.left_out.add(client)
             return
         name = known_operation(name, ops)
@@ -72,36 +81,47 @@ class Events:
             raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")
         self.unused.update(map(text_of, event.keys() - USED))
         key, value = self._key_and_value(event, name)
-        if invoked:
+        if event["type"] == "invoke":
             self._running[client] = len(self.ops)
             self.ops.append(Op(client, name, key or b"", self._taken(name, value), start=time))
-            return
+        else:
+            self._end(client, name, key, value, EVENTS[event["type"]], time)
+
+    def _end(self, client: str, name: str, key: bytes | None, value: Any, result: str, time: float) -> None:
+        """End the client's running operation. Raises `BadHistory` if it has none that fits."""
         if client not in self._running:
             raise BadHistory(f"process {text_of(client)} has not begun what ends here")
         place = self._running.pop(client)
         op = self.ops[place]
-        if op.op != name or (op.key and key not in (None, op.key)):
+        keys_differ = op.key and key not in (None, op.key)  # either event may leave the key out
+        if op.op != name or keys_differ:
             raise BadHistory(f"process {text_of(client)} has begun another operation, or on another key: {op}")
         if time < op.start:
             raise BadHistory("its :time is before that of its :invoke")
-        ended = self._ended(replace(op, key=key or op.key), EVENTS[event["type"]], time, value)
+        ended = self._ended(replace(op, key=key or op.key), result, time, value)
         self.ops[place] = self._model._from_file(ended) if is_ours(self._model) else ended
 
     def _key_and_value(self, event: Event, name: str) -> tuple[bytes | None, Any]:
+        """Return an event's key, or None, and its value. The key comes from `:key`, from [KEY VALUE], or from both."""
         value = frozen(event.get("value"))
-        parts = [frozen(event["key"])] if "key" in event else []
+        key_parts = [frozen(event["key"])] if "key" in event else []
         is_pair = isinstance(value, tuple) and len(value) == 2
         is_answer = event["type"] == "ok" and name in self._model.reads
         if self._by_key and is_pair:
             key, value = value
-            parts.append(key)
-        elif self._by_key and (value is not None or is_answer) and event["type"] != "info":
-            raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
+            key_parts.append(key)
+        elif self._by_key:
+            # A nil says nothing, except as the answer of a read. The value of an :info is never used.
+            value_counts = (value is not None or is_answer) and event["type"] != "info"
+            if value_counts:
+                raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
         elif is_pair and value[1] is None and event["type"] == "invoke" and name in self._model._without_value:
+            # `jepsen.independent` begins a read with [KEY nil].
             raise BadHistory(f"a {name} takes no value: if {text_of(value):.40} is [KEY VALUE], add --by-key")
-        if not parts:
+        if not key_parts:
             return None, value
-        return self._keys.of(parts[0] if len(parts) == 1 else tuple(parts)).encode(errors="backslashreplace"), value
+        key = key_parts[0] if len(key_parts) == 1 else tuple(key_parts)
+        return self._keys.of(key).encode(errors="backslashreplace"), value
 
     def _taken(self, name: str, value: Any) -> Any:
         """What an operation takes."""
@@ -115,21 +135,28 @@ class Events:
         return self._values.of(value).encode(errors="backslashreplace")
 
     def _ended(self, op: Op, result: str, time: float, value: Any) -> Op:
-        """In Jepsen an operation that returns nothing ends with the value with which it began. So does a transaction whose
-        lists were all empty."""
+        """Return `op` with the result, time and value of the event that ends it."""
         if result != "ok":
+            # After an :info, the operation may still take effect at any time.
             return replace(op, result=result, end=FOREVER if result == "maybe" else time)
         op = replace(op, result="ok", end=time)
         if isinstance(self._model, VersionedModel):
-            if op.op == "put" and value is not None and self._bytes(value) != op.value:
-                raise BadHistory(f"a put ends with another :value than it began with: {op}")
-            if op.op != "get":
-                return op
-            return replace(op, result="no key") if value is None else replace(op, value=self._bytes(value))
-        if op.op in (*self._model._without_value, *self._model.reads) or (op.op == "txn" and value is not None):
+            return self._ended_key_value(op, value)
+        # In Jepsen an operation that returns nothing echoes the value with which it began. A read of nil and a transaction
+        # whose lists were all empty look the same, but their values are answers.
+        always_answers = op.op in (*self._model._without_value, *self._model.reads)
+        if always_answers or (op.op == "txn" and value is not None):
             return replace(op, answer=value)
         is_echo = value == op.value and isinstance(value, bool) == isinstance(op.value, bool)  # true equals 1
         return replace(op, answer=NOT_TOLD if value is None or is_echo else value)
+
+    def _ended_key_value(self, op: Op, value: Any) -> Op:
+        """Return a get, put or delete whose :ok has `value`. A get of nil has found no key."""
+        if op.op == "put" and value is not None and self._bytes(value) != op.value:
+            raise BadHistory(f"a put ends with another :value than it began with: {op}")
+        if op.op != "get":
+            return op
+        return replace(op, result="no key") if value is None else replace(op, value=self._bytes(value))
 
 
 class _Names:

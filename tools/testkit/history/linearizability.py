@@ -65,12 +65,16 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     Raises `ValueError` instead of passing if it would ignore the result of a read, or of an operation that the model does not
     know. Other extra details are accepted unchecked. Without a `model`, an operation with another name than "get" or "delete"
     counts as a put, so it must have a value to write."""
-    ops, model = list(history), model or VersionedModel()
+    ops = list(history)
+    model = model or VersionedModel()
     ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
-    for op in ops if type(model) is VersionedModel else ():
-        if op.result not in RESULTS and op.happened is not False:
-            raise BadHistory(f"the result is one of {', '.join(RESULTS)}, not {op.result!r} ({op})")
+    if type(model) is VersionedModel:
+        for op in ops:
+            # The result of an operation that did not happen is never used.
+            if op.result not in RESULTS and op.happened is not False:
+                raise BadHistory(f"the result is one of {', '.join(RESULTS)}, not {op.result!r} ({op})")
     verdict = judge(ops, model)
+    # An ignored result only makes a pass meaningless, so a failure is reported first.
     if verdict.verdict != "ok":
         broken = HistoryBroken(verdict)
         if ignored:
@@ -89,6 +93,11 @@ def _why_ignored(op: Op, model: Model) -> str:
         if op.op == "get":
             return _why_get_ignored(op)
         return "" if op.op in OPS else _why_no_put(op)
+    return _why_other_model_ignores(op, model)
+
+
+def _why_other_model_ignores(op: Op, model: Model) -> str:
+    """Return why a model other than that of keys and values would ignore the result of `op`, or ""."""
     # A user's model may list no operations. If it names its reads, all others are writes.
     is_known = op.op in model.ops if model.ops else bool(model.reads)
     is_read = op.op in (*model.reads, *model._without_value)
@@ -96,6 +105,7 @@ def _why_ignored(op: Op, model: Model) -> str:
         return ""
     is_built_in = type(model).__module__.startswith(f"{__package__}.")  # a user's model may read any field
     if is_built_in and op.answer is NOT_TOLD:
+        # `Model._step` checks the value of a get only if it is bytes.
         takes_no_value = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))
         if takes_no_value and op.value is not None:
             return f"the value of {op.op!r} would be ignored: record what it returned as `answer`"
@@ -110,10 +120,11 @@ def _why_get_ignored(op: Op) -> str:
         return "a get that found no key has no value"
     if op.result == "ok" and op.version and op.now is None:
         return "the version of a get would be ignored: give it to `end`, not to `begin`"
+    # This model never reads `answer`. That is harmless unless the value that was read is only there.
     lacks_value = op.result == "ok" and op.value is None
     answer_may_be_value = lacks_value or isinstance(op.answer, bytes)
-    repeats = op.answer in (op.value, op.now, (op.value, op.now))
-    if answer_may_be_value and _has_telling_answer(op) and not repeats:
+    repeats_checked_fields = op.answer in (op.value, op.now, (op.value, op.now))
+    if answer_may_be_value and _has_telling_answer(op) and not repeats_checked_fields:
         return "the answer of 'get' would be ignored: record what it has read as `value`"
     return ""
 
@@ -232,6 +243,33 @@ class VersionedModel(Model):
 
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`."""
+        reads, writers = self._uses_of_values(ops)
+        known: list[Known] = []
+        unknown: dict[Hashable, list[Op]] = defaultdict(list)
+        for op in ops:
+            is_unanswered_get = op.op == "get" and op.result == "maybe"
+            if op.result == "failed" or op.happened is False or is_unanswered_get:
+                continue
+            readers = reads.get(op.value, []) if op.op == "put" else []
+            # A get has certainly seen this put only if nothing else wrote the same value.
+            witnesses = readers if op.op == "put" and writers[op.value] == 1 else []
+            if op.result == "ok" and op.op == "put":
+                known.append(Known(_versioned(op, witnesses, self._jumps), op))
+            elif op.result != "maybe":
+                known.append(Known(op, op))
+            elif witnesses:
+                first_seen = min(get.end for get in witnesses)
+                done = replace(op, result="ok", now=None, end=max(first_seen, op.start))
+                known.append(Known(_versioned(done, witnesses, self._jumps), op))
+            elif op.happened and op.now is not None:
+                # The logs tell its version, but not its time.
+                known.append(Known(replace(op, result="ok", end=FOREVER), op))
+            else:
+                unknown[op.op, op.version, op.value if readers else OPAQUE].append(op)
+        return Sorted.of(known, unknown.values())
+
+    def _uses_of_values(self, ops: Sequence[Op]) -> tuple[dict[bytes | None, list[Op]], dict[bytes | None, int]]:
+        """Return, by value, the gets that read it and how many may have written it. The initial state counts as a writer."""
         reads: dict[bytes | None, list[Op]] = defaultdict(list)
         writers: dict[bytes | None, int] = defaultdict(int)
         for op in ops:
@@ -239,27 +277,9 @@ class VersionedModel(Model):
                 reads[op.value].append(op)
             elif op.op == "put" and op.result != "failed":
                 writers[op.value] += 1
-        for state in {self._start(op.key) for op in ops[:1]}:
-            writers[state.value] += 1
-        known: list[Known] = []
-        unknown: dict[Hashable, list[Op]] = defaultdict(list)
-        for op in ops:
-            if op.result == "failed" or op.happened is False or (op.op == "get" and op.result == "maybe"):
-                continue
-            read = reads.get(op.value, []) if op.op == "put" else []
-            if op.result == "ok" and op.op == "put":
-                known.append(Known(_versioned(op, read if writers[op.value] == 1 else [], self._jumps), op))
-            elif op.result != "maybe":
-                known.append(Known(op, op))
-            elif read and writers[op.value] == 1:
-                end = min(get.end for get in read)
-                done = replace(op, result="ok", now=None, end=max(end, op.start))
-                known.append(Known(_versioned(done, read, self._jumps), op))
-            elif op.happened and op.now is not None:
-                known.append(Known(replace(op, result="ok", end=FOREVER), op))
-            else:
-                unknown[op.op, op.version, op.value if read else OPAQUE].append(op)
-        return Sorted.of(known, unknown.values())
+        if ops:
+            writers[self._start(ops[0].key).value] += 1
+        return reads, writers
 
 
 def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
@@ -270,18 +290,23 @@ def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
 
 def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     """The state after an operation whose answer is known."""
-    told = op.result
-    if told == "no key":
-        refused = op.op != "put" or bool(op.version)
-        return state if state.value is None and refused else IMPOSSIBLE
-    if told == "mismatch":
-        other = state.may_be(op.now) and not (state.exact and state.version == op.version)
-        return _known(state, op.now) if other and op.version is not None and op.now != op.version else IMPOSSIBLE
-    assert told == "ok", told
+    result = op.result
+    if result == "no key":
+        needs_key = op.op != "put" or bool(op.version)  # any other put would have created it
+        return state if state.value is None and needs_key else IMPOSSIBLE
+    if result == "mismatch":
+        # Both the state and the reply must allow another version than the expected one.
+        state_may_differ = state.may_be(op.now) and not (state.exact and state.version == op.version)
+        reply_may_differ = op.version is not None and op.now != op.version
+        return _known(state, op.now) if state_may_differ and reply_may_differ else IMPOSSIBLE
+    assert result == "ok", result
     if op.op == "get":
         return _known(state, op.now) if state.value == op.value and state.may_be(op.now) else IMPOSSIBLE
     if op.op == "delete":
-        return effect(state, op) if state.may_be(op.now) and op.version in (None, op.now or op.version) else IMPOSSIBLE
+        # The reply names the version that was removed, if any.
+        reply_fits_condition = op.version is None or not op.now or op.version == op.now
+        return effect(state, op) if state.may_be(op.now) and reply_fits_condition else IMPOSSIBLE
+    # All else counts as a put. If its reply names the new version, that is exact from here on.
     after = effect(state, op, jumps)
     if after is IMPOSSIBLE or op.now is None:
         return after
@@ -338,22 +363,24 @@ class VersionedSearch(Search):
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int, jumps: bool = False) -> None:
         super().__init__(model, key, ops, steps_max)
         self.jumps = jumps
-        known = [one.op for one in self.known]
+        known = [entry.op for entry in self.known]
         self.read = {op.value for op in known if op.op == "get"}
-        writes = [op for op in known if op.op == "put" and op.result == "ok"]
-        self.lazy = all(op.now is not None for op in writes) and all(
-            ops[0].value not in self.read for ops in self.classes
-        )
+        """The values that somebody has read."""
+        puts = [op for op in known if op.op == "put" and op.result == "ok"]
+        versions_are_known = all(op.now is not None for op in puts)
+        samples = [ops[0] for ops in self.classes]  # all of a class have the same effect
+        # `_Wanted` looks only at versions, so it would miss a put that is needed for its value.
+        self.lazy = versions_are_known and all(op.value not in self.read for op in samples)
         """Whether the versions of all writes are known, so that unknown operations can be put off."""
         self.deletes = any(op.op == "delete" for ops in (known, *self.classes) for op in ops)
         """Without deletes, a missing key never comes back. Then the search need not remember which unknown writes that need
         a missing key did happen. It never does for those that need a version: versions only grow."""
-        self.delete_versions = [
-            ops[0].version for ops in self.classes if ops[0].op == "delete" and ops[0].version is not None
-        ]
+        self.delete_versions = [op.version for op in samples if op.op == "delete" and op.version is not None]
+        """The versions that unknown deletes expect."""
         self.by_version: dict[int | None, list[int]] = defaultdict(list)
-        for number, ops in enumerate(self.classes):
-            self.by_version[ops[0].version].append(number)
+        """The numbers of the classes, by the version that they expect."""
+        for number, op in enumerate(samples):
+            self.by_version[op.version].append(number)
 
     def step(self, state: State, op: Op) -> State | Impossible:
         """See `Search`."""
@@ -372,16 +399,19 @@ class VersionedSearch(Search):
         for index in self.open(low, bits)[0]:
             wanted.add(state, self.known[index].op)
         if wanted.gone or any(version > state.version for version in wanted.versions):
-            wanted.versions += self.delete_versions  # which may have to be reached first
-        found: list[tuple[Op, Node]] = []
+            # A delete helps with both, but the version that it expects may have to be reached first.
+            wanted.versions += self.delete_versions
+        options: list[tuple[Op, Node]] = []
         for number in self._possible(state):
-            count, ops = counts[number], self.classes[number]
+            count = counts[number]
+            ops = self.classes[number]
             if count == len(ops) or ops[count].start > place.until:
-                continue
-            after = effect(state, ops[count], self.jumps)
-            if after is not IMPOSSIBLE and (not self.lazy or wanted.wants(state, ops[count])):
-                found.append((ops[count], (low, bits, with_one_more(counts, number), self._plain(after))))
-        return found
+                continue  # the class is used up, or a known operation must come before its next one
+            op = ops[count]
+            after = effect(state, op, self.jumps)
+            if after is not IMPOSSIBLE and (not self.lazy or wanted.wants(state, op)):
+                options.append((op, (low, bits, with_one_more(counts, number), self._plain(after))))
+        return options
 
     def _possible(self, state: State) -> list[int]:
         """The classes of unknown operations whose condition may be true."""

@@ -59,7 +59,11 @@ class RegisterModel(Model):
 
     def _from_file(self, op: Op) -> Op:
         """See `Model`."""
-        return _returning_nothing(op) if op.op == "write" else _without_null(op) if op.op == "cas" else op
+        if op.op == "write":
+            return _returning_nothing(op)
+        if op.op == "cas":
+            return _without_null(op)
+        return op
 
     def _has_answer(self, op: Op) -> bool:
         """See `Model`."""
@@ -74,30 +78,42 @@ class RegisterModel(Model):
         return op.value if op.op == "write" else op.value[1]
 
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
-        """See `Model`. An unknown write of a value that nobody has seen explains nothing, unless something was refused. If
-        somebody has seen a value that only one operation wrote, that operation happened before."""
-        seen: dict[Any, float] = {self.initial: FOREVER}
-        writes = Counter([self.initial])
+        """See `Model`. Settle the unknown writes by whether somebody has seen their values."""
+        writers, first_seen = self._uses_of_values(ops)
+        any_refused = any(op.result == "refused" for op in ops)
+        known: list[Known] = []
+        rest: list[Op] = []
+        for op in ops:
+            is_unknown_write = op.op == "write" and op.result == "maybe" and op.happened is None
+            if not is_unknown_write:
+                rest.append(op)
+            elif writers[op.value] == 1 and first_seen.get(op.value, FOREVER) < FOREVER:
+                # Nothing else wrote this value, so the write happened before the value was seen.
+                known.append(Known(replace(op, result="ok", end=max(op.start, first_seen[op.value])), op))
+            elif op.value in first_seen or any_refused:
+                # A value that nobody has seen can only explain a refusal. Without one, the write is dropped.
+                rest.append(op)
+        others = super()._sort_out(rest)
+        return Sorted.of([*known, *others.known], others.unknown)
+
+    def _uses_of_values(self, ops: Sequence[Op]) -> tuple[Counter[Any], dict[Any, float]]:
+        """Return, by value, how many may have written it, and by when somebody had seen it.
+
+        That time is `FOREVER` if the value only may have been seen. The initial state counts as a writer.
+        """
+        first_seen: dict[Any, float] = {self.initial: FOREVER}
+        writers = Counter([self.initial])
         for op in ops:
             if op.op == "write":
-                writes[op.value] += 1
+                writers[op.value] += 1
             elif op.op == "cas":
-                writes[op.value[1]] += 1
-                seen[op.value[0]] = min(seen.get(op.value[0], FOREVER), op.end if op.result == "ok" else FOREVER)
+                writers[op.value[1]] += 1
+                expected = op.value[0]
+                seen_at = op.end if op.result == "ok" else FOREVER
+                first_seen[expected] = min(first_seen.get(expected, FOREVER), seen_at)
             elif op.result == "ok" and op.answer is not NOT_TOLD:
-                seen[op.answer] = min(seen.get(op.answer, FOREVER), op.end)
-        refused = any(op.result == "refused" for op in ops)
-        known: list[Known] = []
-        left: list[Op] = []
-        for op in ops:
-            if op.op != "write" or op.result != "maybe" or op.happened is not None:
-                left.append(op)
-            elif writes[op.value] == 1 and seen.get(op.value, FOREVER) < FOREVER:
-                known.append(Known(replace(op, result="ok", end=max(op.start, seen[op.value])), op))
-            elif op.value in seen or refused:
-                left.append(op)
-        rest = super()._sort_out(left)
-        return Sorted.of([*known, *rest.known], rest.unknown)
+                first_seen[op.answer] = min(first_seen.get(op.answer, FOREVER), op.end)
+        return writers, first_seen
 
 
 class CounterModel(Model):
@@ -181,29 +197,39 @@ class SetModel(Model):
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`. If somebody has seen a member that only one operation added, that operation happened before."""
         adds = Counter(op.value for op in ops if op.op == "add")
-        seen = 0
-        first: dict[int, float] = {}
-        """By the number of a member: when the first read that showed it had ended."""
-        prepared: list[tuple[Op, Op]] = []
-        for op in sorted(ops, key=lambda op: op.end):
-            known = op
-            if op.op == "read" and op.result == "ok" and op.answer is not NOT_TOLD:
-                known = replace(op, answer=self._state(op.answer or ()))
-                first |= dict.fromkeys(_ones(known.answer & ~seen), op.end)
-                seen |= known.answer
-            prepared.append((known, op))
-        sure: list[Known] = []
+        pairs, first_seen = self._encode_reads(ops)
+        known: list[Known] = []
         rest: list[Op] = []
-        for known, op in prepared:
-            number = self._bits.get(op.value, -1) if op.op == "add" and adds[op.value] == 1 else -1
-            if op.result == "maybe" and op.happened is None and number in first and not self.initial >> number & 1:
-                sure.append(Known(replace(op, result="ok", end=max(op.start, first[number])), op))
-            elif known is not op:
-                sure.append(Known(known, op))
+        for encoded, op in pairs:
+            is_only_add = op.op == "add" and adds[op.value] == 1
+            number = self._bits.get(op.value, -1) if is_only_add else -1
+            is_unknown = op.result == "maybe" and op.happened is None
+            # A member that was there from the beginning proves no add.
+            if is_unknown and number in first_seen and not self.initial >> number & 1:
+                known.append(Known(replace(op, result="ok", end=max(op.start, first_seen[number])), op))
+            elif encoded is not op:
+                known.append(Known(encoded, op))  # the search compares bits, but the verdict shows members
             else:
                 rest.append(op)
         others = super()._sort_out(rest)
-        return Sorted.of([*sure, *others.known], others.unknown)
+        return Sorted.of([*known, *others.known], others.unknown)
+
+    def _encode_reads(self, ops: Sequence[Op]) -> tuple[list[tuple[Op, Op]], dict[int, float]]:
+        """Turn the answers of reads into states.
+
+        Return (encoded, original) for each operation, and by the number of a member the end of the first read that showed it.
+        """
+        seen = 0
+        first_seen: dict[int, float] = {}
+        pairs: list[tuple[Op, Op]] = []
+        for op in sorted(ops, key=lambda op: op.end):
+            encoded = op
+            if op.op == "read" and op.result == "ok" and op.answer is not NOT_TOLD:
+                encoded = replace(op, answer=self._state(op.answer or ()))
+                first_seen |= dict.fromkeys(_ones(encoded.answer & ~seen), op.end)
+                seen |= encoded.answer
+            pairs.append((encoded, op))
+        return pairs, first_seen
 
     def _text(self, state: int) -> str:
         """See `Model`."""
@@ -251,28 +277,19 @@ class QueueModel(Model):
         """See `Model`. Each value leaves the queue as it came: if one left before another one, it also came before
         it. Without this the search would notice a wrong order of two values only when they leave."""
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
-        left = {op.answer: op for op in ops if op.op == "dequeue" and op.result == "ok" and added[op.answer] == 1}
-        found = super()._sort_out([op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened])
-        all_known = not any(ops[0].op == "dequeue" for ops in found.unknown)
-        stays, known, unknown = [], [], found.unknown
-        for op, told, _ in found.known:
-            if op.op == "enqueue" and op.value in left:
-                stays.append(Stay(op, told, left[op.value].start, left[op.value].end))
-            elif op.op == "enqueue" and all_known and added[op.value] == 1:
-                stays.append(Stay(op, told, FOREVER, FOREVER))
-            elif op.op == "enqueue":
-                known.append(Known(op, told, FOREVER))
-        for op in ops:
-            if op.op == "enqueue" and op.result == "maybe" and op.happened is None:
-                if (out := left.get(op.value)) is not None:
-                    stays.append(Stay(replace(op, result="ok", end=max(op.start, out.end)), op, out.start, out.end))
-                elif added[op.value] > 1:
-                    unknown.append([op])  # if nobody dequeued it, it explains nothing
-        possible = _dequeues_possible(stays, added, left)
-        for op, told, _ in found.known:
+        # A dequeue can be matched with its enqueue only if the value is unique.
+        removed_by = {op.answer: op for op in ops if op.op == "dequeue" and op.result == "ok" and added[op.answer] == 1}
+        without_unknown_enqueues = [op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened]
+        plain = super()._sort_out(without_unknown_enqueues)
+        stays, known = _known_enqueues(plain, added, removed_by)
+        proven_stays, unknown = _unknown_enqueues(ops, added, removed_by)
+        stays += proven_stays
+        possible = _dequeues_possible(stays, added, removed_by)
+        for op, told, _ in plain.known:
             if op.op == "dequeue":
-                known.append(Known(op if possible(op) else replace(op, end=-FOREVER), told, -FOREVER))
-        return Sorted.of([*_in_order(stays), *known], unknown)
+                # An operation that ends before it begins fails the search at once.
+                known.append(Known(op if possible(op) else replace(op, end=-FOREVER), told, rank=-FOREVER))
+        return Sorted.of([*_in_order(stays), *known], plain.unknown + unknown)
 
 
 class Stay(NamedTuple):
@@ -285,24 +302,65 @@ class Stay(NamedTuple):
     out_end: float
 
 
+def _known_enqueues(plain: Sorted, added: Counter[Any], removed_by: Mapping[Any, Op]) -> tuple[list[Stay], list[Known]]:
+    """Divide the known enqueues into those whose stay is known, and the others."""
+    all_dequeues_known = not any(ops[0].op == "dequeue" for ops in plain.unknown)
+    stays: list[Stay] = []
+    others: list[Known] = []
+    for op, told, _ in plain.known:
+        if op.op != "enqueue":
+            continue
+        if op.value in removed_by:
+            dequeue = removed_by[op.value]
+            stays.append(Stay(op, told, dequeue.start, dequeue.end))
+        elif all_dequeues_known and added[op.value] == 1:
+            stays.append(Stay(op, told, FOREVER, FOREVER))  # no unknown dequeue can have taken it
+        else:
+            others.append(Known(op, told, rank=FOREVER))
+    return stays, others
+
+
+def _unknown_enqueues(
+    ops: Sequence[Op], added: Counter[Any], removed_by: Mapping[Any, Op]
+) -> tuple[list[Stay], list[list[Op]]]:
+    """Divide the unknown enqueues into stays that a dequeue proves, and classes that the search must try."""
+    stays: list[Stay] = []
+    classes: list[list[Op]] = []
+    for op in ops:
+        if op.op == "enqueue" and op.result == "maybe" and op.happened is None:
+            if (dequeue := removed_by.get(op.value)) is not None:
+                done = replace(op, result="ok", end=max(op.start, dequeue.end))
+                stays.append(Stay(done, op, dequeue.start, dequeue.end))
+            elif added[op.value] > 1:  # a unique value that nobody dequeued explains nothing, and is dropped
+                classes.append([op])
+    return stays, classes
+
+
 def _in_order(stays: Sequence[Stay]) -> Iterator[Known]:
-    """The enqueues, with narrower times: each came after all that left before it, and before all that left after it."""
-    by_start = sorted(stays, key=lambda stay: -stay.out_start)
-    least = [*accumulate((stay.came.end for stay in by_start), min)]
-    ends, number = {}, 0
-    for stay in sorted(stays, key=lambda stay: -stay.out_end):
-        while number < len(by_start) and by_start[number].out_start > stay.out_end:
-            number += 1
-        ends[stay.told] = least[number - 1] if number else FOREVER
-    by_end = sorted(stays, key=lambda stay: stay.out_end)
-    greatest = [*accumulate((stay.came.start for stay in by_end), max)]
-    number = 0
+    """Narrow the times of the enqueues: each came after all that left before it, and before all that left after it."""
+    deadlines = _enqueue_deadlines(stays)
+    first_out_first = sorted(stays, key=lambda stay: stay.out_end)
+    latest_start = [*accumulate((stay.came.start for stay in first_out_first), max)]
+    left_before = 0  # how many values certainly left before this one
     for stay in sorted(stays, key=lambda stay: stay.out_start):
-        while number < len(by_end) and by_end[number].out_end < stay.out_start:
-            number += 1
-        start = max(stay.came.start, greatest[number - 1] if number else -FOREVER)
-        narrow = replace(stay.came, start=start, end=min(stay.came.end, ends[stay.told]))
-        yield Known(narrow, stay.told, stay.out_end)
+        while left_before < len(stays) and first_out_first[left_before].out_end < stay.out_start:
+            left_before += 1
+        start = max(stay.came.start, latest_start[left_before - 1] if left_before else -FOREVER)
+        narrow = replace(stay.came, start=start, end=min(stay.came.end, deadlines[stay.told]))
+        yield Known(narrow, stay.told, rank=stay.out_end)
+
+
+def _enqueue_deadlines(stays: Sequence[Stay]) -> dict[Op, float]:
+    """Return for each enqueue the earliest end among the enqueues whose values certainly left after its own."""
+    last_out_first = sorted(stays, key=lambda stay: -stay.out_start)
+    earliest_end = [*accumulate((stay.came.end for stay in last_out_first), min)]
+    deadlines = {}
+    left_after = 0
+    for stay in sorted(stays, key=lambda stay: -stay.out_end):
+        while left_after < len(stays) and last_out_first[left_after].out_start > stay.out_end:
+            left_after += 1
+        deadlines[stay.told] = earliest_end[left_after - 1] if left_after else FOREVER
+    return deadlines
 
 
 def _dequeues_possible(stays: Sequence[Stay], added: Mapping[Any, int], left: Mapping[Any, Op]) -> Callable[[Op], bool]:

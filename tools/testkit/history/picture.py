@@ -80,32 +80,44 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
     begin = min((op.start for op in shown), default=0.0)
     end = max((op.end if op.end != FOREVER else op.start for op in shown), default=1.0)
-    end = max(end, begin + 1e-6)
-    numbers = {op: number for number, op in enumerate(key.conflict if key.why else key.order, 1)}
-    stuck = key.stuck if key.verdict == "illegal" else ()  # an undecided search has only stopped there
-    wrong = dict.fromkeys(key.conflict, "conflict") | dict.fromkeys(stuck, "wrong")
+    end = max(end, begin + 1e-6)  # the axis needs a length
     lanes = []
     if key.order:
         name = f"key {text_of(key.key)}" if key.key else "state"
         lanes.append(Lane(name, [span for span in _values(key, end) if span.until > begin]))
+    lanes.extend(_client_lanes(shown, key, end))
+    subject = f"Key {text_of(key.key)}" if key.key else "All operations"
+    title = f"{subject}: {WORDS[key.verdict].format(key.model._rule)}"
+    return Lanes(title, lanes, KINDS, Axis(begin, end, unit="s"), _caption(key, len(shown), len(ops)))
+
+
+def _client_lanes(shown: Sequence[Op], key: KeyVerdict, end: float) -> Iterator[Lane]:
+    """Yield a lane for each client, with its operations numbered and the wrong ones marked."""
+    # The sentences of `why` refer to operations by their places in the conflict.
+    numbers = {op: number for number, op in enumerate(key.conflict if key.why else key.order, 1)}
+    stuck = key.stuck if key.verdict == "illegal" else ()  # an undecided search has only stopped there
+    wrong = dict.fromkeys(key.conflict, "conflict") | dict.fromkeys(stuck, "wrong")
     for client in sorted({op.client for op in shown}):
         spans = [operation(op, end, wrong.get(op, ""), numbers.get(op)) for op in shown if op.client == client]
-        lanes.append(Lane(client, spans, apart=True))
-    text = f"{len(key.order)} of {key.ops} operations fit into an order. Their numbers are their places in it."
+        yield Lane(client, spans, apart=True)
+
+
+def _caption(key: KeyVerdict, shown: int, total: int) -> str:
     if key.why:
         text = f"{key.why[0]}: " + "; ".join(key.why[1:]) + "."
-    if len(shown) < len(ops):
-        text += f" {len(shown)} of them are shown" + (", around the failure." if key.stuck else ".")
-    title = (
-        f"{f'Key {text_of(key.key)}' if key.key else 'All operations'}: {WORDS[key.verdict].format(key.model._rule)}"
-    )
-    return Lanes(title, lanes, KINDS, Axis(begin, end, unit="s"), text)
+    else:
+        text = f"{len(key.order)} of {key.ops} operations fit into an order. Their numbers are their places in it."
+    if shown < total:
+        text += f" {shown} of them are shown" + (", around the failure." if key.stuck else ".")
+    return text
 
 
 def _values(key: KeyVerdict, end: float) -> Iterator[Span]:
     """The values of the key, up to the answer that has no explanation. Each operation takes effect as early as the
     order lets it."""
-    model, at, since, state = key.model, 0.0, 0.0, key.model._start(key.key)
+    model = key.model
+    state = model._start(key.key)
+    at = since = 0.0
     for op, after in zip(key.order, key.states(), strict=True):
         at = max(at, op.start)
         if after != state:

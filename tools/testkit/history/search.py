@@ -200,17 +200,20 @@ class Model:
 
     def _step(self, state: Any, op: Op) -> Any:
         """The state after an operation whose answer is known, or `IMPOSSIBLE`."""
-        done = self.apply(state, op)
-        if done is None:
-            return state if op.result != "ok" or op.answer is False else IMPOSSIBLE
-        after, answer = done
-        told = op.answer
+        applied = self.apply(state, op)
+        if applied is None:
+            was_refused = op.result != "ok" or op.answer is False
+            return state if was_refused else IMPOSSIBLE
+        after, answer = applied
+        recorded = op.answer
+        # A user's model may have a "get", which is recorded as for keys and values: as "no key", or in `value`.
         if op.result == "no key":
-            told = None
-        elif told is NOT_TOLD and op.op == "get" and isinstance(op.value, bytes) and op.result == "ok":
+            recorded = None
+        elif recorded is NOT_TOLD and op.op == "get" and isinstance(op.value, bytes) and op.result == "ok":
             return after if self._got(state, op, answer) else IMPOSSIBLE
-        right = told is NOT_TOLD or answer == told or frozen(answer) == told
-        return after if right and op.result in ("ok", "no key") else IMPOSSIBLE
+        # Recorded answers are frozen, but a model may return a list or a dict.
+        answer_fits = recorded is NOT_TOLD or answer == recorded or frozen(answer) == recorded
+        return after if answer_fits and op.result in ("ok", "no key") else IMPOSSIBLE
 
     def _got(self, state: Any, op: Op, answer: Any) -> bool:
         """Whether a "get", which has what it returned in `value`, got this answer. A model may also compare that by itself:
@@ -339,12 +342,15 @@ class Search:
     def run(self) -> KeyVerdict:
         """Search until all operations are explained, or nothing is left to try."""
         total = len(self.known)
-        never = [one.told for one in self.known if one.op.start > one.op.end]
-        if never:
-            return KeyVerdict(self.model, self.key, "illegal", total, stuck=tuple(never))
+        impossible = [known.told for known in self.known if known.op.start > known.op.end]  # see `Known`
+        if impossible:
+            return KeyVerdict(self.model, self.key, "illegal", total, stuck=tuple(impossible))
         path: list[Op] = []
         place = self.place((0, 0, (0,) * len(self.classes), self.model._start(self.key)))
-        best: tuple[int, list[Op], Node] = (-1, [], place.node)
+        # If the search fails, the verdict shows the dead end that explains the most known operations.
+        best_done = -1
+        best_path: list[Op] = []
+        best_node = place.node
         stack = [place]
         while stack:
             place = stack[-1]
@@ -352,15 +358,20 @@ class Search:
             if low == total:
                 return self._verdict("ok", path, place.node)
             if not place.options and not place.complete:
-                place.options, place.complete = self.unknown(place), True
-            if not place.options or self.left <= 0:
+                # Unknown operations are tried only after all known ones have failed here.
+                place.options = self.unknown(place)
+                place.complete = True
+            out_of_steps = self.left <= 0
+            if not place.options or out_of_steps:
                 done = low + bits.bit_count()
-                if done > best[0]:
-                    best = (done, list(path), place.node)
-                if self.left <= 0:
-                    return self._verdict("unknown", *best[1:])
+                if done > best_done:
+                    best_done = done
+                    best_path = list(path)
+                    best_node = place.node
+                if out_of_steps:
+                    return self._verdict("unknown", best_path, best_node)
                 stack.pop()
-                if path:
+                if path:  # no operation leads to the first place
                     path.pop()
                 continue
             op, after = place.options.pop()
@@ -368,7 +379,7 @@ class Search:
             if self._is_new(after):
                 path.append(op)
                 stack.append(self.place(after))
-        return self._verdict("illegal", *best[1:])
+        return self._verdict("illegal", best_path, best_node)
 
     def step(self, state: Any, op: Op) -> Any:
         """See `Model._step`."""
@@ -491,23 +502,37 @@ class Conflict:
 
     def smallest(self, stuck: Sequence[Op]) -> tuple[Op, ...]:
         """The operations, ordered by their start. `stuck` is where the search ended. Empty if this takes too long."""
-        if found := self._values():
-            return found
+        if conflict := self._values():
+            return conflict
+        # One of the stuck operations had to happen by then, so nothing that began later can help.
         until = min((op.end for op in stuck), default=FOREVER)
         ops = [op for op in self.ops if op.start <= until]
-        shown = [(op, self.model._shown(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
-        begins = [(op, state) for op, state in shown if state is not IMPOSSIBLE]
+        anchors = self._anchors(ops, until)
         place = 0
-        while place < len(begins):
-            begin, state = begins[place]
-            model = self.model._starting(self.key, state)
-            near = [op for op in ops if op.end >= begin.start and op is not begin]
-            before = [weaker for op in near if op.start <= begin.end and (weaker := self._weaker(op)) is not None]
-            facts = [op for op in near if op.start > begin.end]
-            if self._is_wrong(model, before, facts):
-                return (begin, *self._facts(model, before, facts))
-            place = 2 * place + 1
+        while place < len(anchors):
+            anchor, state = anchors[place]
+            if conflict := self._after(anchor, state, ops):
+                return conflict
+            place = 2 * place + 1  # each try costs a search, so go back twice as far
+        # The conflict may need the whole history, from the initial state.
         return self._facts(self.model, [], ops) if self._is_wrong(self.model, [], ops) else ()
+
+    def _anchors(self, ops: list[Op], until: float) -> list[tuple[Op, Any]]:
+        """Return the operations before `until` whose answers show the whole state, with that state, the latest first."""
+        shown = [(op, self.model._shown(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
+        return [(op, state) for op, state in shown if state is not IMPOSSIBLE]
+
+    def _after(self, anchor: Op, state: Any, ops: list[Op]) -> tuple[Op, ...]:
+        """Return a conflict that begins with `anchor`, which left `state`. It is empty if none is found."""
+        model = self.model._starting(self.key, state)
+        not_before = [op for op in ops if op.end >= anchor.start and op is not anchor]
+        # What overlaps the anchor may have come before it, so its answer need not fit any later state.
+        overlapping = [op for op in not_before if op.start <= anchor.end]
+        weak = [weaker for op in overlapping if (weaker := self._weaker(op)) is not None]
+        facts = [op for op in not_before if op.start > anchor.end]
+        if not self._is_wrong(model, weak, facts):
+            return ()
+        return (anchor, *self._facts(model, weak, facts))
 
     def _values(self) -> tuple[Op, ...]:
         """If the values do not influence each other: the operations with as few values as possible."""
@@ -527,12 +552,13 @@ class Conflict:
         """As few answers as possible. The answers of the other operations are taken back."""
         facts = [op for op in ops if op.result != "maybe" or op.happened is not None]
         weak = before + [op for op in ops if op.result == "maybe" and op.happened is None]
-        weaker = {id(op): self._weaker(op) for op in facts}
+        weaker = {id(op): self._weaker(op) for op in facts}  # by identity, because two operations may be equal
 
         def is_wrong(kept: list[Op]) -> bool:
-            there = set(map(id, kept))
-            taken = [op for number, op in weaker.items() if number not in there and op is not None]
-            return self._is_wrong(model, weak + taken, kept)
+            kept_ids = set(map(id, kept))
+            # The other writes stay as unknown ones. Without them, a read of their values would look wrong.
+            taken_back = [op for op_id, op in weaker.items() if op_id not in kept_ids and op is not None]
+            return self._is_wrong(model, weak + taken_back, kept)
 
         return tuple(fewest(facts, is_wrong))
 

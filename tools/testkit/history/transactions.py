@@ -118,12 +118,12 @@ class AppendModel(Model):
     def _from_file(self, op: Op) -> Op:
         """See `Model`."""
         if op.result != "ok" or not op.value:
-            return op
-        asked = steps_of(replace(op, answer=op.value))
+            return op  # there are no two lists of steps to compare
+        asked = steps_of(replace(op, answer=op.value))  # as an answer, so that `steps_of` keeps the reads
         if op.answer is NOT_TOLD:
             if any(step.found for step in asked):
                 raise ValueError("what a read has in value would not be checked: put what it returned into answer")
-        elif [step for step in asked if step.found is None] != [step for step in steps_of(op) if step.found is None]:
+        elif _appends(asked) != _appends(steps_of(op)):
             raise ValueError("the answer of a transaction has other appends than its value")
         return op
 
@@ -142,6 +142,10 @@ class AppendModel(Model):
             if forbidden is None or one.name in (*forbidden, *NEVER)
         ]
         return Verdict(found[:REPORTED] or [KeyVerdict(self, b"", "ok", count)])
+
+
+def _appends(steps: Iterable[Step]) -> list[Step]:
+    return [step for step in steps if step.found is None]
 
 
 def _settled(op: Op) -> Op:
@@ -242,18 +246,31 @@ class _Transactions:
 
     def _read(self, number: int, key: Any, found: tuple[Any, ...], others: int) -> Iterator[Anomaly]:
         """What is wrong with one read, whatever the others did."""
-        op, longest = self.ops[number], self.longest.get(key, ())
+        op = self.ops[number]
+        longest = self.longest.get(key, ())
+        # A list only grows from its initial value, so of any two reads one is a prefix of the other.
         shorter, longer = sorted((found, longest), key=len)
         if longer[: len(shorter)] != shorter or len(found) < len(self.initial.get(key, ())):
+            # Without a reader, `longest` is the initial value.
             ops = (op, self.ops[self.reader[key]]) if key in self.reader else (op,)
             why = f"list {key} was {text_of(found)} and {text_of(longest)}: none is the beginning of the other"
             yield Anomaly("impossible read", ops, (why,))
             return
-        if len(found) > len(longest):
+        if len(found) > len(longest):  # the elements of `longest` need no second check
             if len(set(found)) < len(found):
                 yield Anomaly("impossible read", (op,), (f"1 read an element of list {key} twice",))
-            self.longest[key], self.reader[key] = found, number
-        for place, element in enumerate(found[len(longest) :], len(longest)):
+            self.longest[key] = found
+            self.reader[key] = number
+            yield from self._new_elements(op, key, found, len(longest))
+        # What it saw of the others must not end in the middle of a transaction.
+        writer = self.writer.get((key, found[others - 1])) if others else None
+        if writer is not None and writer != number and self.last[writer, key] != found[others - 1]:
+            why = f"2 read list {key} before 1 had appended {text_of(self.last[writer, key])}, too"
+            yield Anomaly("G1b", (self.ops[writer], op), (why,))
+
+    def _new_elements(self, op: Op, key: Any, found: tuple[Any, ...], checked: int) -> Iterator[Anomaly]:
+        """Yield what is wrong with the elements that `op` has `found` after the first `checked` ones."""
+        for place, element in enumerate(found[checked:], checked):
             writer = self.writer.get((key, element))
             if writer is None:
                 why = f"1 read {text_of(element)} in list {key}, and nobody appended it"
@@ -264,10 +281,6 @@ class _Transactions:
             elif (key, element) in self.previous and (first := self.previous[key, element]) not in found[:place]:
                 why = f"2 read {text_of(element)} in list {key}, but not after {text_of(first)}, which 1 appended first"
                 yield Anomaly("impossible read", (self.ops[writer], op), (why,))
-        writer = self.writer.get((key, found[others - 1])) if others else None
-        if writer is not None and writer != number and self.last[writer, key] != found[others - 1]:
-            why = f"2 read list {key} before 1 had appended {text_of(self.last[writer, key])}, too"
-            yield Anomaly("G1b", (self.ops[writer], op), (why,))
 
 
 class _Graph:
@@ -278,46 +291,61 @@ class _Graph:
         self.ops = transactions.ops
         self.edges: list[list[Edge]] = [[] for _ in self.ops]
         self.visited = 0
-        longest, writer = transactions.longest, transactions.writer
-        shown = {key: set(elements) for key, elements in longest.items()}
+        self.longest = transactions.longest
+        self.writer = transactions.writer
+        shown = {key: set(elements) for key, elements in self.longest.items()}
         happened = {number for number, op in enumerate(self.ops) if op.result == "ok"}
-        happened |= {number for (key, element), number in writer.items() if element in shown.get(key, ())}
-        later: dict[Any, dict[int, None]] = defaultdict(dict)
+        # Whatever its result, a transaction took effect if somebody has read what it appended.
+        happened |= {number for (key, element), number in self.writer.items() if element in shown.get(key, ())}
+        self.later: dict[Any, dict[int, None]] = defaultdict(dict)
         """By list: who appended elements that nobody read. They come after those that were read."""
-        for (key, element), number in writer.items():
-            if number in happened and element not in shown.get(key, ()):
-                later[key][number] = None
-        self.later = later
         self.unread: dict[int, list[Any]] = defaultdict(list)
         """By transaction: the lists for which it is in `later`."""
-        for key, numbers in later.items():
-            for number in numbers:
-                self.unread[number].append(key)
-        moments = {key: len(self.ops) + place for place, key in enumerate(later)}
-        self.edges += [[Edge(number) for number in numbers] for numbers in later.values()]
-
-        def follow(kind: str, source: int, key: Any, length: int) -> None:
-            """An edge to whoever appended the next element after the first `length` ones."""
-            if length < len(longest.get(key, ())):
-                number = writer.get((key, longest[key][length]), source)
-                if number != source:
-                    self.edges[source].append(Edge(number, kind, key))
-            elif source in later.get(key, ()):
-                self.edges[source] += [Edge(number, kind, key) for number in later[key] if number != source]
-            elif key in moments:
-                self.edges[source].append(Edge(moments[key], kind, key))
-
-        for key, elements in longest.items():
-            for length, element in enumerate(elements, 1):
-                if (key, element) in writer:
-                    follow("ww", writer[key, element], key, length)
-        for number, key, found, others in transactions.reads:
-            source = writer.get((key, found[others - 1]), number) if others else number
-            if source != number:
-                self.edges[source].append(Edge(number, "wr", key))
-            follow("rw", number, key, others)
+        self.moments: dict[Any, int] = {}
+        """By list: the moment after all its reads, which leads to everybody in `later`."""
+        self._add_unread_appends(happened, shown)
+        self._add_dependencies(transactions.reads)
         if realtime:
             self._add_times(happened)
+
+    def _add_unread_appends(self, happened: set[int], shown: Mapping[Any, set[Any]]) -> None:
+        """Fill `later`, `unread` and `moments`. `shown` has the elements of each list that somebody read."""
+        for (key, element), number in self.writer.items():
+            if number in happened and element not in shown.get(key, ()):
+                self.later[key][number] = None
+        for key, numbers in self.later.items():
+            for number in numbers:
+                self.unread[number].append(key)
+            self.moments[key] = len(self.edges)
+            self.edges.append([Edge(number) for number in numbers])
+
+    def _add_dependencies(self, reads: Iterable[Read]) -> None:
+        """Add the ww, wr and rw edges."""
+        for key, elements in self.longest.items():
+            for length, element in enumerate(elements, 1):
+                if (key, element) in self.writer:  # an initial element has none
+                    self._add_edge_to_next("ww", self.writer[key, element], key, length)
+        for reader, key, found, others in reads:
+            # The writer of the last element is enough: ww edges lead to it from the earlier ones.
+            writer = self.writer.get((key, found[others - 1])) if others else None
+            if writer is not None and writer != reader:
+                self.edges[writer].append(Edge(reader, "wr", key))
+            self._add_edge_to_next("rw", reader, key, others)
+
+    def _add_edge_to_next(self, kind: str, source: int, key: Any, length: int) -> None:
+        """Add an edge to whoever else appended the next element after the first `length` ones.
+
+        If nobody has read that far, `source` comes before all others in `later`.
+        """
+        if length < len(self.longest.get(key, ())):
+            writer = self.writer.get((key, self.longest[key][length]))
+            if writer is not None and writer != source:
+                self.edges[source].append(Edge(writer, kind, key))
+        elif source in self.later.get(key, ()):
+            # The moment would lead back to `source`, which would be a false cycle.
+            self.edges[source] += [Edge(number, kind, key) for number in self.later[key] if number != source]
+        elif key in self.moments:
+            self.edges[source].append(Edge(self.moments[key], kind, key))
 
     def _add_times(self, happened: Iterable[int]) -> None:
         """Add the real-time order to the graph: a transaction that succeeded comes before each one that began after its
@@ -366,23 +394,31 @@ class _Graph:
         It is searched in a graph that has each node twice: the odd one is reached by rw, and is not left by it.
         """
         nodes = sorted(group)
-        places = {number: 2 * place for place, number in enumerate(nodes)}
-        doubled = [
-            [
-                edge._replace(to=places[edge.to] + (edge.kind == "rw" or (after_rw and not edge.kind)))
-                for edge in self._with_conflicts(number)
-                if edge.to in group and not (after_rw and edge.kind == "rw")
-            ]
-            for number in nodes
-            for after_rw in (False, True)
-        ]
+        doubled = self._doubled(nodes)
         inner = next(_groups(doubled, {"", "ww", "wr", "rw", "conflict"}), None)
         if inner is None:
             return []
         walk = _round_trip(doubled, min(inner))
         cycle = [(nodes[at // 2], edge._replace(to=nodes[edge.to // 2])) for at, edge in _each_once(walk)]
+        # `_joined` needs a cycle that begins with a transaction, not with a moment.
         first = next(place for place, (number, _) in enumerate(cycle) if number < len(self.ops))
         return cycle[first:] + cycle[:first]
+
+    def _doubled(self, nodes: list[int]) -> list[list[Edge]]:
+        """Return the graph for `_without_two_rw`, in which `nodes[i]` has the numbers 2i and 2i + 1."""
+        even = {number: 2 * place for place, number in enumerate(nodes)}
+        doubled = []
+        for number in nodes:
+            for after_rw in (False, True):
+                edges = []
+                for edge in self._with_conflicts(number):
+                    if edge.to not in even or (after_rw and edge.kind == "rw"):
+                        continue
+                    # An edge without a kind leaves a moment, and only continues the edge that led there.
+                    arrives_by_rw = edge.kind == "rw" or (after_rw and not edge.kind)
+                    edges.append(edge._replace(to=even[edge.to] + int(arrives_by_rw)))
+                doubled.append(edges)
+        return doubled
 
     def _with_conflicts(self, number: int) -> Iterator[Edge]:
         """The edges of a node. With snapshots, two that append to the same list do not overlap. So the one that did not
@@ -407,14 +443,16 @@ class _Graph:
             if edge.kind == first and edge.to in group
         ]
         best: list[tuple[int, Edge]] = []
-        size, until = len(self.ops) + 1, self.visited + VISITED_MAX
+        best_size = len(self.ops) + 1  # in transactions; moments do not count
+        visited_limit = self.visited + VISITED_MAX
         for _, number, edge in sorted(begins, key=lambda begin: begin[:2]):
-            if size == 2 or self.visited > until:
+            is_shortest_possible = best_size == 2
+            if is_shortest_possible or self.visited > visited_limit:
                 break
-            path = self._path(edge.to, number, group, others, size)
-            if path is not None:
-                best = [(number, edge), *path]
-                size = sum(number < len(self.ops) for number, _ in best)
+            way_back = self._path(edge.to, number, group, others, best_size)
+            if way_back is not None:
+                best = [(number, edge), *way_back]
+                best_size = sum(number < len(self.ops) for number, _ in best)
         return best
 
     def _end(self, number: int) -> float:
@@ -426,24 +464,26 @@ class _Graph:
     def _path(self, begin: int, end: int, group: set[int], kinds: set[str], size: int) -> list[tuple[int, Edge]] | None:
         """The edges from one node to another, each with the number of the node that it leaves, over as few transactions as
         possible. None if the whole cycle would have `size` transactions or more."""
-        came: dict[int, tuple[int, Edge] | None] = {}
-        waiting: deque[tuple[int, tuple[int, Edge] | None, int]] = deque([(begin, None, 1 + (begin < len(self.ops)))])
+        # A 0-1 breadth-first search. `length` counts the cycle's transactions so far, with `end` from the start.
+        reached_by: dict[int, tuple[int, Edge] | None] = {}
+        length = 2 if begin < len(self.ops) else 1
+        waiting: deque[tuple[int, tuple[int, Edge] | None, int]] = deque([(begin, None, length)])
         while waiting:
             number, last, length = waiting.popleft()
-            if number in came:
-                continue
-            came[number] = last
+            if number in reached_by:
+                continue  # it was queued twice, and the first way was no longer
+            reached_by[number] = last
             if number == end:
                 path = []
-                while (step := came[number]) is not None:
+                while (step := reached_by[number]) is not None:
                     path.append(step)
                     number = step[0]
                 return path[::-1]
             for edge in self.edges[number]:
                 self.visited += 1
-                if edge.kind not in kinds or edge.to in came or edge.to not in group:
+                if edge.kind not in kinds or edge.to in reached_by or edge.to not in group:
                     continue
-                if edge.to >= len(self.ops) or edge.to == end:  # not one more transaction
+                if edge.to >= len(self.ops) or edge.to == end:  # a moment, or already counted
                     waiting.appendleft((edge.to, (number, edge), length))
                 elif length + 1 < size:
                     waiting.append((edge.to, (number, edge), length + 1))
@@ -464,14 +504,15 @@ class _Graph:
 def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] | None = None) -> Iterator[set[int]]:
     """Groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
     count = len(graph)
-    index, low = [-1] * count, [0] * count
+    index = [-1] * count  # the order in which the nodes were first visited
+    low = [0] * count  # the lowest index on the stack that each node is known to reach
     on_stack = [False] * count
-    stack: list[int] = []
+    stack: list[int] = []  # the visited nodes that are in no group yet
     number = 0
     for root in range(count) if within is None else sorted(within):
         if index[root] >= 0:
             continue
-        work = [(root, iter(graph[root]))]
+        work = [(root, iter(graph[root]))]  # in place of the call stack
         index[root] = low[root] = number
         number += 1
         stack.append(root)
@@ -487,22 +528,22 @@ def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] |
                     stack.append(to)
                     on_stack[to] = True
                     work.append((to, iter(graph[to])))
-                    break
+                    break  # descend; the iterator remembers where to go on
                 if on_stack[to] and index[to] < low[node]:
                     low[node] = index[to]
-            else:
+            else:  # all edges are done: return to the parent
                 work.pop()
                 if work and low[node] < low[work[-1][0]]:
                     low[work[-1][0]] = low[node]
-                if low[node] == index[node]:
+                if low[node] == index[node]:  # it reaches nothing older, so it and all above it are a group
                     place = len(stack) - 1
                     while stack[place] != node:
                         place -= 1
                     group = stack[place:]
                     del stack[place:]
-                    for one in group:
-                        on_stack[one] = False
-                    if len(group) > 1:
+                    for member in group:
+                        on_stack[member] = False
+                    if len(group) > 1:  # a single node is on no cycle
                         yield set(group)
 
 

@@ -49,7 +49,7 @@ async def flood(kv: Client) -> None:
 
 
 class Watcher:
-    """Keeps a copy of the watched keys, and the position after each change."""
+    """A client that keeps a copy of the watched keys, and the position after each change."""
 
     def __init__(self) -> None:
         self.copy: dict[bytes, bytes] = {}
@@ -106,13 +106,13 @@ class Watcher:
 
 
 def _numbers(position: str) -> dict[int, int]:
-    """The change number of each shard. Empty while the present state is not complete."""
+    """Return the change number of each shard, or {} while the present state is not complete."""
     numbers = {int(shard): int(number) for shard, number in (item.split(":") for item in position.split(",") if item)}
     return {} if (1 << 64) - 1 in numbers.values() else numbers
 
 
 class Holders:
-    """Works under one lock. With `clocks_agree`, no clock of a peer is wrong. Only then the lock never expires early."""
+    """The holders of one lock. With `clocks_agree`, no peer's clock is wrong; only then does the lock never expire early."""
 
     def __init__(self, clocks_agree: bool) -> None:
         self._clocks_agree = clocks_agree
@@ -135,6 +135,6 @@ class Holders:
                 self._inside.remove(lock)
 
     def check(self) -> None:
-        """At the end: the holders have written in the order of their tokens."""
+        """Raise `RecipeBroken` unless the holders have written in the order of their tokens. Call it at the end."""
         tokens = [token for _, token in sorted(self._tokens.items())]
         require(tokens == sorted(tokens), f"an earlier holder of the lock wrote after a later one: {tokens[-20:]}")

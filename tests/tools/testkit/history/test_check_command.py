@@ -12,9 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.testkit.history.history import FOREVER, OPS, BadHistory, Op, read_history, to_line
+from shardkv.tools.testkit.history.history import FOREVER, OPS, BadHistory, Op, to_line
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.picture import picture
+from tests.support.histories import read_history
 from tests.tools.seen import Drawn, Seen
 
 pytestmark = pytest.mark.virtual

@@ -10,11 +10,10 @@ from click.testing import CliRunner
 from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.history.edn import read_edn
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, BadHistory
-from shardkv.tools.testkit.history.jepsen import read_jepsen
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.models import RegisterModel
 from shardkv.tools.testkit.history.transactions import AppendModel
-from tests.support.histories import RIGHT, WRONG
+from tests.support.histories import RIGHT, WRONG, read_jepsen
 
 pytestmark = pytest.mark.virtual
 
