@@ -2,15 +2,23 @@
 
 A seed decides everything: the shape of the cluster, its load, and which faults can happen at all. Then it plays the run.
 
-    shape       what a world is like
-    faults      the faults; `nemesis` decides when they happen and whom they may hit
-    clients     read and write, and record the answers
-    changes     change the configuration at the same time
-    ledger      records what the state machines do, and checks it
-    run         plays one seed and gives the verdict
-    phases      the scripted situations with which a seed ends
-    backups     an operator makes backups during the faults, and restores one at the end
-    twins       an empty group with the number of a living one
-    campaign    plays many seeds
-    story       shows one seed to people
+    campaign     plays many seeds in several processes
+    run          plays one seed and gives the verdict. Begin to read here
+    shape        draws what a world is like
+    ledger       records what the state machines do, and checks it
+    catching_up  pauses a time limit while a peer catches up
+    phases       has the scripted situations with which a seed ends
+    story        shows one seed to people
+
+The other modules act on the cluster:
+
+    nemesis      decides when faults happen and whom they may hit
+    faults       defines the faults
+    old_copy     puts a peer back to an old copy of its disks
+    twins        starts an empty group with the number of a living one
+    clients      reads and writes keys, and records the answers
+    recipes      uses counters, transactions, expiring keys, watches and locks
+    changes      changes the configuration
+    backups      makes backups during the faults, and restores one at the end
+    upgrade      raises the cluster's feature level
 """

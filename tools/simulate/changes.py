@@ -19,7 +19,7 @@ from shardkv.tools.simulate.shape import Shape
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, SimController
 
 CANCELS, CANCEL_WITHIN_S = 0.4, 6.0
-"""This share of the changes is cancelled at a random moment within this time, unless they have ended."""
+"""The share of changes that are cancelled at a random moment, unless they have ended, and the latest such moment."""
 
 
 class Answer(NamedTuple):

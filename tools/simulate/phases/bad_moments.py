@@ -300,7 +300,7 @@ THREE_PEERS: dict[str, Moment] = {
     "waiting writes are overwritten": overwrite_waiting_writes,
     "a new leader is asked at once": read_at_a_new_leader,
 }
-"""These need groups of three."""
+"""The drills that need groups of three."""
 
 MOMENTS: dict[str, Moment] = {
     "a change is cancelled after its install": cancel_after_the_install,

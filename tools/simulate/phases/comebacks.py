@@ -1,5 +1,4 @@
-"""This module has scripted fault scenarios (*drills*) with which some simulations end. In each, a peer comes back at an
-awkward moment, and the group then depends on a bare majority.
+"""Drills in which a peer comes back at an awkward moment, and the group then depends on a bare majority.
 
 Each drill has a group of its own. It raises `ProgressBroken` if a running majority does not serve.
 """
@@ -21,7 +20,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
 FIRST_GID = 197
 LATE_FLUSH = NodeLimits(flush_idle_s=60.0)
-"""These limits delay the writing of state/. The last entries are then only in the log, so damage to them is a real loss."""
+"""Limits that delay the writing of state/. The last entries are then only in the log, so damage to them is a real loss."""
 STEP_DOWN_S = 2.0
 """After this many seconds of silence, a leader considers a peer gone, and steps down if it has no majority left."""
 

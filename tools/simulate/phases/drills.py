@@ -170,7 +170,7 @@ async def switch_a_source_off(scene: Scene) -> bool:
 Drill = Callable[[Scene], Awaitable[bool]]
 
 THREE_GROUPS: dict[str, Drill] = {"a source is switched off before it has deleted": switch_a_source_off}
-"""These need three groups. Few worlds have them, so all of those get one if they have no other drill."""
+"""The drills that need three groups. Few worlds have them, so all of those get one if they have no other drill."""
 
 DRILLS: dict[str, Drill] = {
     "a shard is copied with wrong pages": copy_wrong_pages,

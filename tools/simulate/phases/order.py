@@ -214,7 +214,7 @@ PHASES: tuple[Phase, ...] = (
 """In this order."""
 
 COSTLY = frozenset((_drill, _downtime, _outages, _rebuild, _members))
-"""These cost most in the busiest worlds. One does not begin when the world has had twice its `Shape.events`."""
+"""The phases that cost most in the busiest worlds. None begins once the world has had twice its `Shape.events`."""
 
 
 def phases_until(last: str) -> tuple[Phase, ...]:
@@ -232,4 +232,4 @@ def _operations(calm: Calm) -> Steps:
 
 
 AFTERWARDS: tuple[Phase, ...] = (_operations,)
-"""These end the cluster, so they come when it has been judged."""
+"""The phases that end the cluster, and therefore come when it has been judged."""

@@ -1,4 +1,4 @@
-"""Reads what Clojure prints: EDN, and the forms beside it that Jepsen's errors contain, such as `#"regex"` and
+"""A parser for what Clojure prints: EDN, and the forms beside it that Jepsen's errors contain, such as `#"regex"` and
 `#object[...]`. Libraries for EDN refuse those.
 
 Keywords become text without the colon, vectors and lists become tuples. Tags and metadata are ignored.
@@ -28,7 +28,7 @@ INTEGER, DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(\.\d*)?([eE]
 RATIO = re.compile(r"[+-]?\d+/[1-9]\d*")
 CONSTANTS = {"nil": None, "true": True, "false": False, "##Inf": float("inf"), "##-Inf": -float("inf")}
 DISCARD = object()
-"""Stands before a value that is left out."""
+"""The marker before a value that is left out."""
 
 
 def read_edn(text: str) -> Iterator[Any]:

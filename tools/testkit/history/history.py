@@ -33,7 +33,7 @@ class NotTold(Enum):
 
 
 NOT_TOLD: Final = NotTold.NOT_TOLD
-"""Instead of an answer: nobody knows it, so it is not checked."""
+"""The placeholder for an answer that nobody knows, and that is therefore not checked."""
 
 
 class BadHistory(ValueError):
@@ -85,20 +85,19 @@ class Op:
 
 
 class OpWithDroppedValue(Op):
-    """This marks an operation whose result was passed to `History.end` as `value` and was not recorded, because only a
-    "get" stores its result there."""
+    """An operation whose result was passed to `History.end` as `value`, and was dropped: only a "get" stores it there."""
 
     __slots__ = ()
 
 
 def _steps(steps: Any) -> str:
-    """The steps of a transaction: "r x [1, 2], append y 3"."""
+    """Format the steps of a transaction, as in "r x [1, 2], append y 3"."""
     parts = [step if isinstance(step, tuple) else (step,) for step in steps or ()]
     return ", ".join(" ".join(text_of(part) for part in step if part is not None) for step in parts)
 
 
 def text_of(data: Any) -> str:
-    """A value in words: bytes as text, or in hex if they are no text. It has no control characters."""
+    """Format a value without control characters. Bytes become text, or hex if they are not printable."""
     match data:
         case None:
             return "nothing"
@@ -118,12 +117,12 @@ def text_of(data: Any) -> str:
 
 
 def key_bytes(key: str | bytes) -> bytes:
-    """A key as bytes."""
+    """Return a key as bytes."""
     return key.encode() if isinstance(key, str) else key
 
 
 def frozen(value: Any) -> Any:
-    """The same value, but hashable: tuples for lists, and frozensets for sets."""
+    """Make a value hashable: lists become tuples, sets become frozensets, and mappings frozensets of pairs."""
     match value:
         case str() | bytes():
             return value
@@ -153,8 +152,10 @@ class History:
         value: Any = None,
         version: int | None = None,
     ) -> int:
-        """A client has sent an operation at time `now`. `op` is its name, for example "put", and `value` is what it
-        takes. `version` is the condition of a put or delete."""
+        """Record that a client has sent an operation at time `now`, and return its number for `end`.
+
+        `op` is its name, for example "put", and `value` is what it takes. `version` is the condition of a put or delete.
+        """
         self._ops.append(Op(client, op, key_bytes(key), frozen(value), version, now))
         return len(self._ops) - 1
 
@@ -168,7 +169,7 @@ class History:
         version: int | None = None,
         answer: Any = NOT_TOLD,
     ) -> None:
-        """The answer has come at time `now`.
+        """Record that the answer has come at time `now`.
 
         `result` is "ok", "refused" (the object did not allow it), "maybe" (the outcome is unknown) or "failed" (it had no
         effect). `answer` is what the operation returned; without it, that is not checked.
@@ -191,7 +192,7 @@ class History:
         )
 
     def settle(self, number: int, happened: bool, version: int | None = None) -> None:
-        """The servers' logs tell whether an operation with an unknown outcome took effect, and with which version."""
+        """Record what the servers' logs tell of an unknown outcome: whether it took effect, and with which version."""
         self._ops[number] = replace(self._ops[number], happened=happened, now=version)
 
     def __getitem__(self, number: int) -> Op:
@@ -271,7 +272,7 @@ def _put_bytes(row: dict[str, Any], name: str, data: bytes) -> None:
 
 
 def _plain(value: Any) -> Any:
-    """A value for JSON. A set becomes a list, and bytes become text."""
+    """Convert a value for JSON. A set becomes a list, and bytes become text."""
     match value:
         case bytes():
             return text_of(value)
@@ -283,14 +284,14 @@ def _plain(value: Any) -> Any:
 
 
 def known_operation(name: object, ops: tuple[str, ...]) -> str:
-    """The name of an operation. Raises `BadHistory` if it is not one of `ops`."""
+    """Return `name`. Raises `BadHistory` if it is no text, or not one of `ops`. Empty `ops` allow every name."""
     if not isinstance(name, str) or (ops and name not in ops):
         raise BadHistory(f"op is one of {', '.join(ops) or 'your names'} for this model, not {name!r:.40}")
     return name
 
 
 def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
-    """The operation in an object of the file format. Raises `ValueError`, also if a field would not be checked."""
+    """Parse an object of the file format. Raises `ValueError` if it is invalid, or if a field would not be checked."""
     kind = known_operation(row.get("op"), ops)
     unknown = sorted(set(row) - (KEY_VALUE if kind in OPS else OPERATION))
     if unknown:
@@ -329,7 +330,7 @@ def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
 
 
 def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> None:
-    """Refuse what contradicts the result, or says nothing without one."""
+    """Raise `BadHistory` if a field contradicts the result, or cannot be checked without one."""
     given = {name.removesuffix("_hex") for name, value in row.items() if value is not None}
     # Some programs write all fields of a struct, with 0 or "" in the unused ones.
     filled = {name.removesuffix("_hex") for name, value in row.items() if value}

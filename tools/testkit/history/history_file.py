@@ -1,4 +1,4 @@
-"""Reads a file with a history, in whatever form it has. The content decides, not the name."""
+"""The reader of history files. A file's content decides its format, not its name."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Read(NamedTuple):
 
 
 def text_in(file: IO[bytes]) -> str:
-    """The text of a file, which may be packed with gzip. Raises `BadHistory` if it is too large, `BadText` and `OSError`."""
+    """Read a file's text, unpacking gzip. Raises `BadHistory` if it is too large, `BadText` and `OSError`."""
     return "\n".join(text_lines(BytesIO(_unpacked(file)), BYTES_MAX, BYTES_MAX))
 
 
@@ -121,7 +121,7 @@ def _some(names: set[str]) -> str:
 
 
 def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """All objects with their places: one on each line, each on several lines, or all in arrays."""
+    """Yield each object after its location in words. An object may take one line or several, or be in an array."""
     end = counted_until = 0
     line = 1
     while (space := SPACE.match(text, end)) and (begin := space.end()) < len(text):

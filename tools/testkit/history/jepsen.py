@@ -1,4 +1,4 @@
-"""Makes operations of the events in a history of Jepsen.
+"""The conversion of Jepsen's events into operations. For example, these two events are one write:
 
 {:type :invoke, :f :write, :value 3, :process 0, :time 12345}
 {:type :ok, :f :write, :value 3, :process 0, :time 23456}
@@ -22,7 +22,7 @@ EVENTS = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
 USED = frozenset(("type", "f", "value", "process", "time", "key", "index", "error", "exception", "node"))
 """The fields that are read, and those that are known to say nothing about an answer."""
 OURS = frozenset(("answer", "result", "version", "now", "happened"))
-"""In our own format these say what happened. An event with one of them would be checked only in part."""
+"""The fields that give an outcome in our own format. An event with one of them would be checked only in part."""
 
 Event = dict[Any, Any]
 
@@ -44,7 +44,7 @@ class Events:
 
     def __init__(self, forms: Iterable[Any], model: Model, *, by_key: bool = False) -> None:
         self.ops: list[Op] = []
-        """In the order of the file."""
+        """The operations, in the order of the file."""
         self.left_out: set[str] = set()
         """The processes that are no clients, besides the nemesis."""
         self.unused: set[str] = set()
@@ -124,7 +124,7 @@ class Events:
         return self._keys.of(key).encode(errors="backslashreplace"), value
 
     def _taken(self, name: str, value: Any) -> Any:
-        """What an operation takes."""
+        """Return the argument of an operation whose :invoke has `value`."""
         if not isinstance(self._model, VersionedModel):
             return None if name in self._model._without_value else value
         if name == "put" and value is None:
@@ -160,14 +160,14 @@ class Events:
 
 
 class _Names:
-    """Gives values their text, and different values different texts: 1 and "1" are two keys."""
+    """Unique texts for values, so that 1 and "1" stay two keys."""
 
     def __init__(self) -> None:
         self._names: dict[tuple[type, Any], str] = {}
         self._taken: set[str] = set()
 
     def of(self, value: Any) -> str:
-        """The same text for the same value."""
+        """Return the text of a value, which is the same each time."""
         if (name := self._names.get((type(value), value))) is None:
             name = value if isinstance(value, str) else text_of(value)
             while name in self._taken:
@@ -178,7 +178,7 @@ class _Names:
 
 
 def _times(events: Sequence[Event]) -> Iterator[float]:
-    """In seconds. The order of the events decides between equal times, and everything if one of them has no time."""
+    """Yield the events' times in seconds. Their order breaks ties, and replaces all times if one event has none."""
     times: list[Any] = [event.get("time") for event in events]
     if not all(type(time) in (int, float) and abs(time) < 1e30 for time in times):
         yield from map(float, range(1, len(events) + 1))

@@ -1,5 +1,4 @@
-"""Is a history linearizable? `judge` and `check_history` answer it for any model. The model of shardkv itself is here:
-keys with values and versions.
+"""`judge` and `check_history`, which work with any model, and the model of shardkv: keys with values and versions.
 
 These rules make the search for versioned keys faster, beside those in `search`:
 
@@ -44,7 +43,7 @@ from shardkv.tools.testkit.history.search import (
 from shardkv.tools.testkit.history.search import Verdict as Verdict
 
 OPAQUE = b"\0opaque"
-"""Stands for all values that nobody has read."""
+"""The placeholder for all values that nobody has read."""
 
 
 class HistoryBroken(AssertionError):
@@ -85,8 +84,10 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
 
 
 def _why_ignored(op: Op, model: Model) -> str:
-    """Return why `model` would ignore the result of a read or of an unknown operation, or "". A known write may have any
-    extra detail, such as the value that it has replaced."""
+    """Return why `model` would ignore the result of a read or of an operation that it does not list, or "".
+
+    A listed write may have any extra detail, such as the value that it has replaced.
+    """
     if op.result == "failed":
         return ""
     if type(model) is VersionedModel:
@@ -170,7 +171,7 @@ class State(NamedTuple):
     exact: bool = True
 
     def may_be(self, version: int | None) -> bool:
-        """Whether the key is there and may have this version. None means any version."""
+        """Return whether the key is there and may have this version. None means any version."""
         if self.value is None or version is None:
             return self.value is not None
         return version == self.version or (not self.exact and version > self.version)
@@ -289,7 +290,7 @@ def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
 
 
 def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
-    """The state after an operation whose answer is known."""
+    """Return the state after a known operation, or `IMPOSSIBLE` if its answer does not fit `state`."""
     result = op.result
     if result == "no key":
         needs_key = op.op != "put" or bool(op.version)  # any other put would have created it
@@ -314,12 +315,12 @@ def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
 
 
 def _known(state: State, version: int | None) -> State:
-    """The same state, and its version is known now."""
+    """Make the state's version exact, if a reply has named it."""
     return state if state.exact or version is None else State(state.value, version)
 
 
 def effect(state: State, op: Op, jumps: bool = False) -> State | Impossible:
-    """The state after a put or delete, if it takes effect. That is impossible if the key has another version."""
+    """Return the state after a put or delete that takes effect, or `IMPOSSIBLE` if its condition does not hold."""
     if op.op == "delete":
         return State(None, op.version or op.now or state.version) if state.may_be(op.version) else IMPOSSIBLE
     if state.value is None:
@@ -352,13 +353,13 @@ class _Wanted:
             self.versions.append(op.now - 1)
 
     def wants(self, state: State, op: Op) -> bool:
-        """Whether an unknown operation would help. After a delete, a put can give any version."""
+        """Return whether an unknown operation would help. After a delete, a put can give any version."""
         higher = any(version > state.version for version in self.versions)
         return higher or (self.gone if op.op == "delete" else state.value is None)
 
 
 class VersionedSearch(Search):
-    """Knows that versions count the writes."""
+    """A search that is faster because versions count the writes."""
 
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int, jumps: bool = False) -> None:
         super().__init__(model, key, ops, steps_max)
@@ -414,7 +415,7 @@ class VersionedSearch(Search):
         return options
 
     def _possible(self, state: State) -> list[int]:
-        """The classes of unknown operations whose condition may be true."""
+        """Return the numbers of the classes whose condition may hold."""
         found = [*self.by_version.get(None, ()), *self.by_version.get(0 if state.value is None else state.version, ())]
         if not state.exact:
             found += [
@@ -423,5 +424,5 @@ class VersionedSearch(Search):
         return found
 
     def _plain(self, state: State) -> State:
-        """All values that nobody reads count as the same."""
+        """Replace a value that nobody reads by `OPAQUE`, so that such states count as the same."""
         return state if state.value is None or state.value in self.read else state._replace(value=OPAQUE)

@@ -1,4 +1,4 @@
-"""The judges for common objects: a register, a counter, a set, a queue and a lock. `MODELS` has all of them by name, with
+"""The models of common objects: a register, a counter, a set, a queue and a lock. `MODELS` has all of them by name, with
 those for keys with versions and for transactions.
 
 Each says in `apply` what the object does. The rest of a class only makes the search faster: it finds out from the answers
@@ -22,19 +22,19 @@ from shardkv.tools.testkit.history.transactions import AppendModel
 
 
 def _without_null(op: Op) -> Op:
-    """For an operation that cannot return null: there it means that the answer is not known."""
+    """Treat the answer null as not known, for an operation that cannot return null."""
     return replace(op, answer=NOT_TOLD) if op.answer is None else op
 
 
 def _returning_nothing(op: Op) -> Op:
-    """For an operation without an answer. False says that it was refused."""
+    """Return `op`. Raises `ValueError` if it succeeded with an answer other than null or False, which means refused."""
     if op.result == "ok" and not any(op.answer is known for known in (NOT_TOLD, None, False)):
         raise ValueError(f"{op.op} returns nothing, so its answer cannot be checked: leave it out")
     return op
 
 
 def _answering(op: Op, kinds: tuple[type, ...], words: str) -> Op:
-    """For an operation whose answer is one of these kinds."""
+    """Return `op`. Raises `ValueError` if its answer is of none of the `kinds`, which `words` describe."""
     if op.result == "ok" and op.answer not in (NOT_TOLD, None) and not isinstance(op.answer, kinds):
         raise ValueError(f"the answer of {op.op} is {words}, not {op.answer!r:.40}")
     return op
@@ -238,7 +238,7 @@ class SetModel(Model):
 
 
 def _ones(bits: int) -> Iterator[int]:
-    """The numbers of the bits that are 1."""
+    """Yield the numbers of the bits that are 1."""
     for index, byte in enumerate(bits.to_bytes(bits.bit_length() // 8 + 1, "little")):
         for number in range(8) if byte else ():
             if byte >> number & 1:
@@ -293,8 +293,11 @@ class QueueModel(Model):
 
 
 class Stay(NamedTuple):
-    """A value that was enqueued only once: how it came, also as it was told, and when the operation that removed it began and
-    ended. If nobody did, that is `FOREVER`."""
+    """The time that a unique value spent in the queue.
+
+    `came` is its enqueue as the search uses it, and `told` as it was recorded. `out_start` and `out_end` are the times of
+    its dequeue, or `FOREVER` if it has none.
+    """
 
     came: Op
     told: Op
@@ -364,8 +367,11 @@ def _enqueue_deadlines(stays: Sequence[Stay]) -> dict[Op, float]:
 
 
 def _dequeues_possible(stays: Sequence[Stay], added: Mapping[Any, int], left: Mapping[Any, Op]) -> Callable[[Op], bool]:
-    """Returns whether a dequeue is possible by itself: somebody enqueued the value before, nobody else got it, and if the
-    queue was empty, no value was there all the time."""
+    """Return a test of whether a dequeue is possible by itself.
+
+    Somebody must have enqueued its value before, and nobody else may have got it. If it found the queue empty, no value
+    may have been there all the time.
+    """
     came = {stay.told.value: stay.came for stay in stays}
     there = sorted((stay.came.end, stay.out_start) for stay in stays)
     until = [*accumulate((end for _, end in there), max)]
@@ -455,5 +461,5 @@ MODELS: dict[str, type[Model]] = {
 
 
 def is_ours(model: Model) -> bool:
-    """Whether it is known what the operations take and return. A user's subclass may have changed that."""
+    """Return whether the model is built in. A user's subclass is not: it may change what operations take and return."""
     return type(model) in MODELS.values()

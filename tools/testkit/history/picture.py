@@ -34,7 +34,7 @@ MEANING = {
 
 
 def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> str:
-    """The page. Of a history that is linearizable it shows the keys with most operations."""
+    """Return the page as HTML. If the history is linearizable, it shows the keys with most operations."""
     keys = verdict.failed or sorted(verdict.keys, key=lambda key: -key.ops)
     shown = keys[:KEYS_SHOWN]
     text = (
@@ -52,7 +52,7 @@ def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> 
 
 
 def _wrong_operations(key: KeyVerdict) -> Iterator[Grid]:
-    """A table of what the lanes mark as wrong: a short operation has no room for its label."""
+    """Yield a table of what the lanes mark as wrong, because a short operation has no room for its label."""
     grid = Grid("The operations that are wrong", ["operation", "why"], 2)
     for op in sorted({*key.conflict[:AROUND], *key.stuck[:AROUND]}, key=lambda op: (op.start, op.client)):
         why = "no order explains this answer" if op in key.stuck else "it is in the smallest part that is wrong"
@@ -62,8 +62,10 @@ def _wrong_operations(key: KeyVerdict) -> Iterator[Grid]:
 
 
 def operation(op: Op, end: float, wrong: str = "", number: int | None = None) -> Span:
-    """An operation in the lane of its client, with its place in the order if it has one. `end`: of the lane. `wrong` is the
-    kind of a span that is a part of what is wrong."""
+    """Draw an operation in its client's lane, which ends at `end`.
+
+    `number` is its place in the order, if it has one. `wrong` is the kind of its span if it is a part of what is wrong.
+    """
     done = op.op if op.op in OPS else "done"
     kind = wrong or {"ok": done, "maybe": "maybe", "failed": "failed"}.get(op.result, "refused")
     text = str(op).removeprefix(f"{text_of(op.client)}: ")
@@ -74,7 +76,7 @@ def operation(op: Op, end: float, wrong: str = "", number: int | None = None) ->
 
 
 def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
-    """The operations of one key, under the values that the longest order found gives to it."""
+    """Draw the operations of one key, under the values that the longest order found gives to it."""
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
     near = _window(ops, key)
     shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
@@ -113,7 +115,7 @@ def _caption(key: KeyVerdict, shown: int, total: int) -> str:
 
 
 def _values(key: KeyVerdict, end: float) -> Iterator[Span]:
-    """The values of the key, up to the answer that has no explanation. Each operation takes effect as early as the
+    """Draw the values of the key, up to the answer that has no explanation. Each operation takes effect as early as the
     order lets it."""
     model = key.model
     state = model._start(key.key)
@@ -131,7 +133,7 @@ def _value(text: str, since: float, until: float) -> Span:
 
 
 def shortened(text: str) -> str:
-    """Without the middle of a long value. Otherwise a page with many large values has tens of megabytes."""
+    """Cut out the middle of a long text. Otherwise a page with many large values has tens of megabytes."""
     return text if len(text) <= LONGEST else f"{text[: LONGEST // 2]} ... {text[-LONGEST // 3 :]}"
 
 

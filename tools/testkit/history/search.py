@@ -1,6 +1,6 @@
-"""Is there one order of all operations that explains every answer?
+"""The search for one order of all operations that explains every answer.
 
-This is the search of Wing and Gong in the form of Lowe (2017), for any `Model`. It looks at one key after another. It
+It is the algorithm of Wing and Gong in the form of Lowe (2017), for any `Model`. It looks at one key after another. It
 remembers each combination of finished operations and state that it has seen, and never tries one twice.
 
 Operations with an unknown outcome make this slow: each may or may not have happened. These rules keep it fast, and do
@@ -37,7 +37,7 @@ class Impossible(Enum):
 
 
 IMPOSSIBLE: Final = Impossible.IMPOSSIBLE
-"""Instead of a state: the operation cannot have had this answer."""
+"""The result in place of a state if the operation cannot have had its answer."""
 
 
 # --- the verdict -----------------------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ class KeyVerdict:
     why: tuple[str, ...] = ()
 
     def states(self) -> Iterator[Any]:
-        """The state after each operation of `order`."""
+        """Yield the state after each operation of `order`."""
         state = self.model._start(self.key)
         for op in self.order:
             after = (self.model._effect if op.result == "maybe" else self.model._step)(state, op)
@@ -102,7 +102,7 @@ class Verdict:
 
 
 def headline(key: KeyVerdict) -> str:
-    """What is wrong with a key, in one line."""
+    """Say in one line what is wrong with a key."""
     if key.why:
         return f"not {key.model._rule}: {key.why[0]}"
     name = f"key {text_of(key.key)}: " if key.key else ""
@@ -110,7 +110,7 @@ def headline(key: KeyVerdict) -> str:
 
 
 def reasons(key: KeyVerdict) -> Iterator[str]:
-    """The lines below it."""
+    """Yield the lines that explain the `headline`."""
     yield from key.why[1:]
     if not key.why:
         yield from (f"last explained: {op}" for op in key.order[-3:])
@@ -125,7 +125,7 @@ def reasons(key: KeyVerdict) -> Iterator[str]:
 SHOWN = 20
 """How many operations of a conflict are printed."""
 EXPLAINED = 3
-"""For so many keys the smallest part that is wrong is searched."""
+"""The number of illegal keys for which a conflict is searched."""
 
 
 # --- models ----------------------------------------------------------------------------------------------------------
@@ -143,7 +143,7 @@ class Model:
     ops: tuple[str, ...] = ()
     """The names of the operations. If it is empty, every name is allowed."""
     reads: tuple[str, ...] = ()
-    """Those that never change the state. The search is faster if it knows them."""
+    """The operations that never change the state. The search is faster if it knows them."""
     any_client = False
     """Whether it makes no difference which client does an operation. The search is faster then."""
     _rule = "linearizable"
@@ -176,17 +176,17 @@ class Model:
         return Verdict(found)
 
     def _has_answer(self, op: Op) -> bool:
-        """Whether the outcome of an operation says something that could be wrong."""
+        """Return whether the outcome of an operation says something that could be wrong."""
         if op.result in ("maybe", "failed"):
             return False
         return op.result != "ok" or op.answer is not NOT_TOLD or (op.op == "get" and isinstance(op.value, bytes))
 
     def _from_file(self, op: Op) -> Op:
-        """An operation of a file as it is meant. Raises `ValueError` if its answer is of a kind that cannot be checked."""
+        """Normalize an operation from a file. Raises `ValueError` if its answer is of a kind that cannot be checked."""
         return op
 
     def _left_out(self, op: Op) -> str:
-        """In words, what kind of thing in an operation is not checked. Empty if there is none."""
+        """Name the kind of detail in `op` that is not checked, or return ""."""
         is_told = op.answer not in (NOT_TOLD, None, False) or (op.op == "get" and op.value)
         if is_told and op.result in ("maybe", "failed") and not op.happened:
             return "the answers of operations whose result is maybe or failed"
@@ -195,11 +195,11 @@ class Model:
     # What the search needs. The judges of this package make it faster by overriding these.
 
     def _start(self, key: bytes) -> Any:
-        """The state of a key at the beginning."""
+        """Return the initial state of a key."""
         return self.initial
 
     def _step(self, state: Any, op: Op) -> Any:
-        """The state after an operation whose answer is known, or `IMPOSSIBLE`."""
+        """Return the state after a known operation, or `IMPOSSIBLE` if its answer does not fit `state`."""
         applied = self.apply(state, op)
         if applied is None:
             was_refused = op.result != "ok" or op.answer is False
@@ -216,36 +216,40 @@ class Model:
         return after if answer_fits and op.result in ("ok", "no key") else IMPOSSIBLE
 
     def _got(self, state: Any, op: Op, answer: Any) -> bool:
-        """Whether a "get", which has what it returned in `value`, got this answer. A model may also compare that by itself:
-        then it answers nothing, and refuses another value."""
+        """Return whether a "get", which has what it returned in `value`, got `answer`.
+
+        A model may also compare that by itself: then it answers nothing, and refuses another value.
+        """
         if answer is None or answer is True:
             return self.apply(state, replace(op, value=op.value + b"?")) is None
         return bool(op.value == (answer if isinstance(answer, bytes) else str(answer).encode()))
 
     def _effect(self, state: Any, op: Op) -> Any:
-        """The state after an operation whose outcome is unknown, if it did take effect."""
+        """Return the state after an unknown operation that takes effect, or `IMPOSSIBLE` if the object refuses it."""
         done = self.apply(state, op)
         return IMPOSSIBLE if done is None else done[0]
 
     def _same(self, op: Op) -> Hashable:
-        """Equal for operations that have the same effect in every state."""
+        """Return a key that is equal for operations that have the same effect in every state."""
         return (op.op, op.value) if self.any_client else (op.op, op.value, op.client)
 
     def _commutes(self, ops: Sequence[Op]) -> bool:
-        """Whether these operations lead to the same state in every order."""
+        """Return whether these operations lead to the same state in every order."""
         return False
 
     def _shown(self, op: Op) -> Any:
-        """The state right after an operation, if its answer shows all of it, or else `IMPOSSIBLE`."""
+        """Return the state right after an operation, if its answer shows all of it, or else `IMPOSSIBLE`."""
         return IMPOSSIBLE
 
     def _part(self, op: Op) -> Any:
-        """For objects whose values do not influence each other: the value. If the operations with one value are left out, a
-        possible history stays possible. `NOT_TOLD` for operations that must stay."""
+        """Return the value that `op` concerns, if the object's values do not influence each other.
+
+        A possible history stays possible without all operations of one value. `NOT_TOLD` marks an operation that must stay.
+        """
         return NOT_TOLD
 
     def _starting(self, key: bytes, state: Any) -> Model:
-        """The same model with another state at the beginning."""
+        """Return a copy of the model that begins in `state`."""
         other = copy(self)
         other.initial = state
         return other
@@ -266,11 +270,11 @@ class Model:
         return Sorted.of(known, unknown.values())
 
     def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
-        """The search for an order of the operations of one key."""
+        """Create the search for an order of the operations of one key."""
         return Search(self, key, ops, steps_max)
 
     def _text(self, state: Any) -> str:
-        """A state in words, for pictures."""
+        """Describe a state, for pictures."""
         return text_of(state)
 
 
@@ -292,7 +296,7 @@ class Sorted(NamedTuple):
 
     @classmethod
     def of(cls, known: Iterable[Known], unknown: Iterable[Iterable[Op]]) -> Sorted:
-        """Bring them into order."""
+        """Sort the operations and the classes by their start."""
         classes = [sorted(ops, key=lambda op: op.start) for ops in unknown]
         return cls(
             sorted(known, key=lambda one: (one.op.start, one.op.end)),
@@ -386,11 +390,11 @@ class Search:
         return self.model._step(state, op)
 
     def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
-        """The counts of unknown operations that make a difference for the rest of the search."""
+        """Return the counts of unknown operations that make a difference for the rest of the search."""
         return counts
 
     def place(self, node: Node) -> Place:
-        """The known operations that may come next."""
+        """Return the place for `node`, with the known operations that may come next."""
         low, bits, counts, state = node
         indexes, until = self.open(low, bits)
         if self.ranked and len(indexes) > 1:
@@ -409,7 +413,7 @@ class Search:
         return Place(node, options, until, blocked, not self.classes)
 
     def unknown(self, place: Place) -> list[tuple[Op, Node]]:
-        """The unknown operations that may come next."""
+        """Return the unknown operations that may come next, each with the node to which it leads."""
         if self.commutes and not place.blocked:
             return []  # they can as well come later
         low, bits, counts, state = place.node
@@ -424,7 +428,7 @@ class Search:
         return options
 
     def open(self, low: int, bits: int) -> tuple[list[int], float]:
-        """The known operations that may come next, and the time by which one of them must have happened."""
+        """Return the indexes of the known operations that may come next, and the time by which one must have happened."""
         found: list[int] = []
         until = FOREVER
         starts, ends = self.starts, self.ends
@@ -439,7 +443,7 @@ class Search:
         return self._first_of_equals(found) if len(found) > 1 else found, until
 
     def _first_of_equals(self, found: list[int]) -> list[int]:
-        """Without those that have the same effect as another one that ended earlier."""
+        """Of operations that have the same effect and whose answers say nothing, keep the one that ended first."""
         first: dict[Hashable, int] = {}
         for index in found:
             op = self.known[index].op
@@ -450,7 +454,7 @@ class Search:
         return found if len(first) == len(found) else sorted(first.values())
 
     def _is_new(self, node: Node) -> bool:
-        """Whether this is new: there was no such position with the same or fewer unknown operations."""
+        """Remember `node` and return True, unless its position was reached with the same or fewer unknown operations."""
         low, bits, counts, state = node
         used = self.used(counts)
         known = self.seen.setdefault((low, bits, state), [])
@@ -467,7 +471,7 @@ class Search:
 
 
 def with_one_more(counts: tuple[int, ...], number: int) -> tuple[int, ...]:
-    """One more operation of this class has happened."""
+    """Return `counts` with one more operation of class `number`."""
     return (*counts[:number], counts[number] + 1, *counts[number + 1 :])
 
 
@@ -487,7 +491,7 @@ CONFLICT_STEPS = 200_000
 
 
 class Conflict:
-    """Finds few operations of one key whose answers contradict each other.
+    """The search for few operations of one key whose answers contradict each other.
 
     It begins with a late operation whose answer shows the whole state, and leaves out what had ended before. Then it takes
     back what single answers say: such an operation may have happened at any time after its start, or never. If the history
@@ -501,7 +505,7 @@ class Conflict:
         self.left = CONFLICT_STEPS
 
     def smallest(self, stuck: Sequence[Op]) -> tuple[Op, ...]:
-        """The operations, ordered by their start. `stuck` is where the search ended. Empty if this takes too long."""
+        """Return the conflict, ordered by start, or () if that takes too long. `stuck` is where the search ended."""
         if conflict := self._values():
             return conflict
         # One of the stuck operations had to happen by then, so nothing that began later can help.
@@ -535,7 +539,7 @@ class Conflict:
         return (anchor, *self._facts(model, weak, facts))
 
     def _values(self) -> tuple[Op, ...]:
-        """If the values do not influence each other: the operations with as few values as possible."""
+        """Return a conflict with as few values as possible, if values do not influence each other. Otherwise return ()."""
         parts = {op: self.model._part(op) for op in self.ops}
         values = [part for part in dict.fromkeys(parts.values()) if part is not NOT_TOLD]
 
@@ -549,7 +553,7 @@ class Conflict:
         return tuple(op for op in only(kept) if op.result != "maybe")
 
     def _facts(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
-        """As few answers as possible. The answers of the other operations are taken back."""
+        """Return as few of `ops` as stay wrong when the other answers are taken back. `before` are further unknown ones."""
         facts = [op for op in ops if op.result != "maybe" or op.happened is not None]
         weak = before + [op for op in ops if op.result == "maybe" and op.happened is None]
         weaker = {id(op): self._weaker(op) for op in facts}  # by identity, because two operations may be equal
@@ -563,13 +567,13 @@ class Conflict:
         return tuple(fewest(facts, is_wrong))
 
     def _weaker(self, op: Op) -> Op | None:
-        """The operation without its answer. None if it cannot have had an effect."""
+        """Take back the answer of `op`, which makes it unknown. Return None if it cannot have had an effect."""
         if op.op in self.model.reads or op.result not in ("ok", "maybe", "failed"):
             return None
         return replace(op, version=None, end=FOREVER, result="maybe", answer=NOT_TOLD, now=None, happened=None)
 
     def _is_wrong(self, model: Model, weak: list[Op], facts: list[Op]) -> bool:
-        """Whether these facts cannot be explained, whatever the weak operations did."""
+        """Return whether `facts` have no explanation, whatever the `weak` operations did. Out of steps, return False."""
         if self.left <= 0:
             return False
         found = model._search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()

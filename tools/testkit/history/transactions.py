@@ -67,7 +67,7 @@ class Step(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Transaction `number` read a list. The first `others` elements are those that it had not appended itself."""
+    """A read of a list by transaction `number`. The first `others` elements are those that it had not appended itself."""
 
     number: int
     key: Any
@@ -76,7 +76,7 @@ class Read(NamedTuple):
 
 
 class Edge(NamedTuple):
-    """From one transaction to another that comes later. `key` is the list that shows it."""
+    """An edge to a node that comes later. `key` is the list that shows it. An edge that leaves a moment has no `kind`."""
 
     to: int
     kind: str = ""
@@ -84,7 +84,7 @@ class Edge(NamedTuple):
 
 
 class Anomaly(NamedTuple):
-    """Something that no order explains: its name, the transactions, and what is wrong in words."""
+    """Something that no order explains. The sentences in `why` refer to the transactions in `ops` as 1, 2, and so on."""
 
     name: str
     ops: tuple[Op, ...]
@@ -149,14 +149,14 @@ def _appends(steps: Iterable[Step]) -> list[Step]:
 
 
 def _settled(op: Op) -> Op:
-    """With the outcome that the server's log has shown. If it did happen, then at any time after its start."""
+    """Apply the outcome that the server's log has shown. If `op` did happen, then at any time after its start."""
     if op.result != "maybe" or op.happened is None:
         return op
     return replace(op, result="ok", end=FOREVER) if op.happened else replace(op, result="failed")
 
 
 def steps_of(op: Op) -> list[Step]:
-    """The steps of a transaction. Reads whose result nobody knows are left out. Raises `ValueError`."""
+    """Parse the steps of a transaction. Reads whose result nobody knows are left out. Raises `ValueError`."""
     steps: list[Step] = []
     told = op.result == "ok" and op.answer is not NOT_TOLD
     for step in (op.answer if told else op.value) or ():
@@ -203,7 +203,7 @@ class _Transactions:
         self.reads = [read for number in range(len(ops)) for read in self._reads(number)]
 
     def _reads(self, number: int) -> Iterator[Read]:
-        """What a transaction read, and how much of it others had appended."""
+        """Yield what a transaction read, and how much of it others had appended."""
         own: dict[Any, int] = defaultdict(int)
         for key, _, found in self.steps[number]:
             if found is None:
@@ -212,7 +212,7 @@ class _Transactions:
                 yield Read(number, key, found, len(found) - own[key])
 
     def anomalies(self, isolation: str) -> Iterator[Anomaly]:
-        """All that was found. Cycles are searched only if each read is possible by itself."""
+        """Yield the anomalies. Cycles are searched only if each read is possible by itself."""
         wrong = list(self._internal(repeatable=isolation not in ("read uncommitted", "read committed")))
         if not wrong:
             wrong += [one for read in self.reads for one in self._read(*read)]
@@ -222,8 +222,10 @@ class _Transactions:
             yield from graph.anomalies(snapshots=isolation == "snapshot isolation")
 
     def _internal(self, *, repeatable: bool) -> Iterator[Anomaly]:
-        """Transactions that do not see what they did themselves. If reads are `repeatable`, all reads of a list in one
-        transaction show the same of the others."""
+        """Find transactions that do not see what they did themselves.
+
+        If reads are `repeatable`, all reads of a list in one transaction must show the same of the others.
+        """
         for op, steps in zip(self.ops, self.steps, strict=True):
             known: dict[Any, tuple[Any, ...]] = {}
             added: dict[Any, tuple[Any, ...]] = defaultdict(tuple)
@@ -245,7 +247,7 @@ class _Transactions:
                 known[key] = max(known.get(key, ()), others, key=len)
 
     def _read(self, number: int, key: Any, found: tuple[Any, ...], others: int) -> Iterator[Anomaly]:
-        """What is wrong with one read, whatever the others did."""
+        """Yield what is wrong with one read in any order of the transactions, and update `longest` and `reader`."""
         op = self.ops[number]
         longest = self.longest.get(key, ())
         # A list only grows from its initial value, so of any two reads one is a prefix of the other.
@@ -284,8 +286,11 @@ class _Transactions:
 
 
 class _Graph:
-    """Which transaction comes before which. The nodes are the numbers of the transactions. Further nodes stand for a moment:
-    after all reads of a list, or after the end of a transaction."""
+    """The graph of which transaction comes before which.
+
+    The nodes below `len(ops)` are the transactions. The others are *moments*: after all reads of a list, or after the end of
+    a transaction. A moment saves an edge from each transaction before it to each one after it.
+    """
 
     def __init__(self, transactions: _Transactions, *, realtime: bool) -> None:
         self.ops = transactions.ops
@@ -369,8 +374,10 @@ class _Graph:
     # --- cycles -------------------------------------------------------------------------------------------------------
 
     def anomalies(self, *, snapshots: bool) -> Iterator[Anomaly]:
-        """One for each group of transactions that all come before each other: the worst, with a short cycle. With
-        `snapshots`, it is a G2 only if snapshot isolation allows all cycles of the group."""
+        """Yield the worst anomaly, with a short cycle, of each group of transactions that all come before each other.
+
+        With `snapshots`, it is a G2 only if snapshot isolation allows all cycles of the group.
+        """
         for group in _groups(self.edges, {"", "ww", "wr", "rw", "rt"}):
             name, edges = self._worst(group)
             if snapshots and name == "G2" and (cycle := self._without_two_rw(group)):
@@ -389,7 +396,7 @@ class _Graph:
         raise AssertionError("a group without a cycle")
 
     def _without_two_rw(self, group: set[int]) -> list[tuple[int, Edge]]:
-        """A cycle in which no rw edge follows another one. An empty list if there is none.
+        """Return a cycle in which no rw edge follows another one, or an empty list.
 
         It is searched in a graph that has each node twice: the odd one is reached by rw, and is not left by it.
         """
@@ -421,8 +428,11 @@ class _Graph:
         return doubled
 
     def _with_conflicts(self, number: int) -> Iterator[Edge]:
-        """The edges of a node. With snapshots, two that append to the same list do not overlap. So the one that did not
-        see the other was the first, as with ww, even if no read shows the order of their elements."""
+        """Yield the edges of a node, and those that snapshot isolation implies.
+
+        With snapshots, two that append to the same list do not overlap. So the one that did not see the other was the first,
+        as with ww, even if no read shows the order of their elements.
+        """
         for edge in self.edges[number]:
             if edge.kind == "rw":
                 ends = [edge.to] if edge.to < len(self.ops) else self.later[edge.key]
@@ -431,7 +441,7 @@ class _Graph:
         yield from self.edges[number]
 
     def _cycle(self, first: str, others: set[str], group: set[int]) -> list[tuple[int, Edge]]:
-        """A short cycle with one edge of the kind `first`, and else only `others`. An empty list if there is none.
+        """Return a short cycle with one edge of the kind `first` and else only `others`, or an empty list.
 
         A cycle has an edge that goes back in time, so the search begins with those that go back farthest.
         """
@@ -456,14 +466,16 @@ class _Graph:
         return best
 
     def _end(self, number: int) -> float:
-        """When a transaction ended, or the first of those that come after a moment."""
+        """Return when a transaction ended, or the first of those that come after a moment."""
         if number < len(self.ops):
             return self.ops[number].end
         return min((self.ops[edge.to].end for edge in self.edges[number] if edge.to < len(self.ops)), default=0.0)
 
     def _path(self, begin: int, end: int, group: set[int], kinds: set[str], size: int) -> list[tuple[int, Edge]] | None:
-        """The edges from one node to another, each with the number of the node that it leaves, over as few transactions as
-        possible. None if the whole cycle would have `size` transactions or more."""
+        """Return the edges from `begin` to `end` over the fewest transactions, each with the node that it leaves.
+
+        Return None if there is no way, or if the whole cycle would have `size` transactions or more.
+        """
         # A 0-1 breadth-first search. `length` counts the cycle's transactions so far, with `end` from the start.
         reached_by: dict[int, tuple[int, Edge] | None] = {}
         length = 2 if begin < len(self.ops) else 1
@@ -490,7 +502,7 @@ class _Graph:
         return None
 
     def _joined(self, cycle: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
-        """The same without the nodes that stand for a moment. It begins with the transaction that began first."""
+        """Return the cycle without its moments, from the transaction that began first."""
         found: list[tuple[int, Edge]] = []
         for number, edge in cycle:  # the first is a transaction
             if number < len(self.ops):
@@ -502,7 +514,7 @@ class _Graph:
 
 
 def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] | None = None) -> Iterator[set[int]]:
-    """Groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
+    """Yield groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
     count = len(graph)
     index = [-1] * count  # the order in which the nodes were first visited
     low = [0] * count  # the lowest index on the stack that each node is known to reach
@@ -548,7 +560,7 @@ def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] |
 
 
 def _round_trip(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, Edge]]:
-    """A shortest cycle through a node that is on one: its edges, each with the node that it leaves."""
+    """Return a shortest cycle through a node that is on one: its edges, each with the node that it leaves."""
     came: dict[int, tuple[int, Edge]] = {}
     waiting = deque([begin])
     while begin not in came:
@@ -564,8 +576,10 @@ def _round_trip(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, 
 
 
 def _each_once(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
-    """A cycle of the graph with two nodes for each transaction, which has only one of them. The part from an odd node to
-    its even one is a cycle by itself, because the even one has all edges of the odd one."""
+    """Shorten a cycle of the doubled graph until it has at most one of each transaction's two nodes.
+
+    The part from an odd node to its even one is a cycle by itself, because the even one has all edges of the odd one.
+    """
     while True:
         places = {node: place for place, (node, _) in enumerate(walk)}
         odd = next((node for node in places if node % 2 and node - 1 in places), None)
@@ -576,7 +590,7 @@ def _each_once(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
 
 
 def _words(edge: Edge, one: int, other: int) -> str:
-    """What an edge says about two transactions, by their places in the cycle."""
+    """Say what an edge means for two transactions, by their places in the cycle."""
     match edge.kind:
         case "ww":
             return f"{other} appended to list {edge.key} after {one}"
