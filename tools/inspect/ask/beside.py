@@ -125,10 +125,12 @@ class AtHand:
             return {}, []
         if not first:
             gone = self.head.first.index - 1 if self.head.first else base
-            return {}, [f"entries up to {gone} are compacted: --from 1 also reads the recent past"] * bool(gone)
+            return {}, [f"entries up to {gone} are compacted: --from 1 also reads the recent past"] if gone else []
         kept = maybe("kept", self.place)  # a running peer before 0.7.0 has kept nothing
-        low, problems = kept["first"] if kept.get("last") else base + 1, {self.head.name: kept.get("problem", "")}
-        return {"kept": low <= base}, gaps_in(self.head.gid, [(0, first - 1), (low, base)], base, problems)
+        oldest = kept["first"] if kept.get("last") else base + 1
+        problems = {self.head.name: kept.get("problem", "")}
+        not_wanted = (0, first - 1)
+        return {"kept": oldest <= base}, gaps_in(self.head.gid, [not_wanted, (oldest, base)], base, problems)
 
 
 def unknown_author(by: str | None, names: Mapping[str, str]) -> Iterator[str]:

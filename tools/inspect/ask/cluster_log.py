@@ -44,8 +44,11 @@ class ClusterLog:
         labels: Mapping[Path, str] | None = None,
         report: Callable[[str], None] = warn,
     ) -> None:
-        found, self.worst = read_each(lambda place: (place, heading_of(place)), places)
-        self._heads, self._labels, self._gid, self._report = dict(found), labels or labels_of(places), gid, report
+        heads, self.worst = read_each(lambda place: (place, heading_of(place)), places)
+        self._heads = dict(heads)
+        self._labels = labels or labels_of(places)
+        self._gid = gid
+        self._report = report
         self.totals: Counter[int] = Counter()
         one_cluster(list(self._heads.values()), USAGE)
         if gid is not None and not self.worst and all(head.gid != gid for head in self._heads.values()):
@@ -61,26 +64,37 @@ class ClusterLog:
 
         `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
         """
-        groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
-        for place, head in self._heads.items():
-            if self._gid in (None, head.gid):
-                groups.setdefault((head.gid, -renewals_after(head, self._heads.values())), {})[place] = head
-        if any(wanted[name] is not None for name in ("key", "prefix", "shard")):
-            groups = {which: heads for which, heads in groups.items() if which[0]} or groups
-        wanted = self._completed(wanted) if groups else wanted
+        groups = self._groups_to_read(wanted)
+        if groups:
+            wanted = self._completed(wanted)
         with ExitStack() as stack:
             in_memory = wanted["tail"] is not None  # those entries are there anyway
             files = [
                 StringIO() if in_memory else stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in groups
             ]
-            for (gid, age), file in zip(sorted(groups), files, strict=True):
-                rows = map(condense, self._group(gid, groups[gid, age], form, wanted))
+            for (gid, generation), file in zip(sorted(groups), files, strict=True):
+                heads = groups[gid, generation]
+                rows = map(condense, self._group(gid, heads, form, wanted))
                 file.writelines(json.dumps(row) + "\n" for row in rows)
                 file.seek(0)
-                if age:
-                    names = ", ".join(self._labels[place] for place in groups[gid, age])
+                if generation < 0:
+                    names = ", ".join(self._labels[place] for place in heads)
                     self.limits.append(f"the controllers were renewed, so the log of {names} has indexes of its own")
-            yield from map(itemgetter(1), merge(*(_due(map(json.loads, file)) for file in files), key=itemgetter(0)))
+            timed_logs = (_due(map(json.loads, file)) for file in files)
+            yield from map(itemgetter(1), merge(*timed_logs, key=itemgetter(0)))
+
+    def _groups_to_read(self, wanted: Row) -> dict[tuple[int, int], dict[Path, PeerSummary]]:
+        """Return the peers by group and generation. That is 0, or -n for controllers that were renewed n times since."""
+        groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
+        for place, head in self._heads.items():
+            if self._gid in (None, head.gid):
+                generation = -renewals_after(head, self._heads.values())
+                groups.setdefault((head.gid, generation), {})[place] = head
+        if all(wanted[name] is None for name in ("key", "prefix", "shard")):
+            return groups
+        # The controllers' records are no keys of the cluster, so they are searched only if there is nothing else.
+        shard_groups = {(gid, generation): heads for (gid, generation), heads in groups.items() if gid}
+        return shard_groups or groups
 
     def _completed(self, wanted: Row) -> Row:
         """With what a peer cannot know alone."""
@@ -93,6 +107,7 @@ class ClusterLog:
         return wanted | {"shards": shards, "authors": True, "names": names}
 
     def _group(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
+        """Yield the entries of one group in order. Then report the peers that could not be read."""
         for place, head in heads.items():
             if head.store == "kvsrv":
                 self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
@@ -104,15 +119,19 @@ class ClusterLog:
         self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
         self.limits += history.gaps()
         options = wanted | ({} if gid else {"shards": None})
-        found: list[Iterable[tuple[Row, Run]]] = []
-        newest: list[int] = []
+        shares: list[Iterable[tuple[Row, Run]]] = []
+        tail_indexes: list[int] = []
         for name, share in _shares(history):
             if wanted["tail"] is None:
-                found.append(self._read(logs[name], share, form, options, problems))
-            elif (left := wanted["tail"] - sum(index > share[-1].last for index in newest)) > 0:
-                found.append(list(self._read(logs[name], share, form, options | {"tail": left}, problems)))
-                newest += (row["index"] for row, _ in found[-1] for _ in range(_weight(row)))
-        for row, run in merge(*found, key=lambda one: (one[0]["index"], one[1].names)):
+                shares.append(self._read(logs[name], share, form, options, problems))
+                continue
+            # The shares of a fork overlap, so only entries after this share's end count against the tail.
+            still_needed = wanted["tail"] - sum(index > share[-1].last for index in tail_indexes)
+            if still_needed > 0:
+                entries = list(self._read(logs[name], share, form, options | {"tail": still_needed}, problems))
+                shares.append(entries)
+                tail_indexes += (row["index"] for row, _ in entries for _ in range(_weight(row)))
+        for row, run in merge(*shares, key=lambda entry: (entry[0]["index"], entry[1].names)):
             yield row | {"gid": gid, "peers": run.names, **history.fate(run, row["index"])}
         for problem in problems.values():
             self._report(problem.message)
@@ -121,24 +140,26 @@ class ClusterLog:
     def _read(
         self, place: Path, runs: Sequence[Run], form: str, wanted: Row, problems: dict[Path, Unreadable]
     ) -> Iterator[tuple[Row, Run]]:
+        """Yield the wanted entries of consecutive `runs` from one peer, each with its run. Add damage to `problems`."""
         first = max(wanted["first"], runs[0].first)
         last = runs[-1].last if wanted["last"] is None else min(wanted["last"], runs[-1].last)
-        logged = self._heads[place].first
-        kept = any(run.term == KEPT for run in runs) or (not is_address(place) and (not logged or first < logged.index))
-        options = wanted | {"first": first, "last": last, "kept": kept}
+        first_in_log = self._heads[place].first
+        begins_before_log = not first_in_log or first < first_in_log.index
+        needs_past = any(run.term == KEPT for run in runs) or (not is_address(place) and begins_before_log)
+        if first > last:
+            return
+        options = wanted | {"first": first, "last": last, "kept": needs_past}
         done = first - 1
         try:
-            for block in log_lines(place, form, **options) if first <= last else ():
+            for block in log_lines(place, form, **options):
                 done = block["through"]
                 if block["first"] > first and wanted["tail"] is None:
                     self.limits.append(f"{place} has compacted entries {first}..{block['first'] - 1} just now")
                     first = block["first"]
                 for row in map(json.loads, block["text"].splitlines()):
                     run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
-                    if row["index"] <= run.last and run.term in (
-                        row["term"],
-                        KEPT,
-                    ):  # a running peer may have replaced it
+                    # A running peer may have replaced the entry since the logs were compared.
+                    if row["index"] <= run.last and run.term in (row["term"], KEPT):
                         yield row, run
         except Unreadable as error:
             problems.setdefault(place, error)

@@ -32,22 +32,28 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
     labels = labels_of(places)
     disks: list[Disk] = []
     while rest := places[len(disks) :]:
+        # One process verifies consecutive directories. An address needs a process of its own.
         batch = list(takewhile(lambda place: not is_address(place), rest)) or rest[:1]
-        end, digests = len(disks) + len(batch), Digests()
+        batch_end = len(disks) + len(batch)
+        digests = Digests()
         try:
             for answer in ask("verify", *batch, compared="all" if len(places) > 1 else "alone"):
                 if answer.get("first") is not None:  # a running peer may be checked again
                     digests = Digests()
                 if "digests" in answer:
                     digests.add(answer["first"] or digests.last + 1, answer["digests"])
-                if "findings" in answer:
-                    disks.append(_disk(place := places[len(disks)], labels[place], answer, digests))
+                place_is_done = "findings" in answer
+                if place_is_done:
+                    place = places[len(disks)]
+                    disks.append(_disk(place, labels[place], answer, digests))
                     digests = Digests()
-                if "total" in answer or "findings" in answer:
+                if "total" in answer or place_is_done:
                     part = min(STEPS, STEPS * answer.get("done", 0) // (answer.get("total") or 1))
                     progress(STEPS * len(disks) + part, STEPS * len(places))
-        except Unreadable as error:  # because of the directory that it was reading
-            for failed in places[len(disks) : end][:1]:
+        except Unreadable as error:
+            # Only the place that was being read is to blame. The next batch begins after it.
+            if len(disks) < batch_end:
+                failed = places[len(disks)]
                 disks.append(Disk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
     for disk in disks:
         if disk.facts is None and disk.problems and len(disks) > 1:  # its log may be the only proof of a loss

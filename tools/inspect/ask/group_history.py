@@ -111,19 +111,24 @@ class GroupHistory:
     def _compare_pasts(self, kept: Mapping[str, tuple[int, int]]) -> None:
         """These peers have compacted entries (first, last). They are many, so they are decoded only if checksums differ."""
         local = [name for name in kept if not is_address(self.places[name])]
-        top = max((last for _, last in kept.values()), default=0)
-        ends = (min(log.commit, top) + 1 for log in self.shapes.values())
-        edges = sorted({*(first for first, _ in kept.values() if first <= top), *ends})
-        if not (local[1:] and edges[1:]):
+        last_kept = max((last for _, last in kept.values()), default=0)
+        # A checksum covers the entries between two edges. So each peer has all of them, or is not compared there.
+        starts = {first for first, _ in kept.values() if first <= last_kept}
+        ends = {min(log.commit, last_kept) + 1 for log in self.shapes.values()}
+        edges = sorted(starts | ends)
+        if len(local) < 2 or len(edges) < 2:
             return
-        differ = self._differ(local, edges)
-        self._unread = {name for name in local if differ or not self._sums(name, tuple(edges))}
-        for name in local if differ else ():
+        if not self._differ(local, edges):
+            self._unread = {name for name in local if not self._sums(name, tuple(edges))}
+            return
+        self._unread = set(local)
+        for name in local:
             with suppress(Unreadable):
                 self.traces[name] = trace = read_trace(self.places[name], compared="all")
                 self._unread.discard(name)
-                if not trace.head.installing:
-                    self.read[name] = self.read.get(name, (trace.durable,))[0], trace.digests
+                if not trace.head.installing:  # otherwise its next start may drop this log
+                    committed = self.read[name][0] if name in self.read else trace.durable
+                    self.read[name] = committed, trace.digests
 
     def uncompared(self) -> list[str]:
         """The peers that the comparison of pasts has left out, in words."""
@@ -214,37 +219,53 @@ class GroupHistory:
 
     def table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[Run]]]:
         """All indexes in ranges (first, last, the different entries that were read there). Each of `cuts` begins one."""
-        traces, edges = self.traces, set(cuts)
-        runs = {name: [*one.kept, *one.runs] for name, one in traces.items()}
-        edges.update(edge for some in runs.values() for run in some for edge in (run["first"], run["last"] + 1))
-        edges.update(edge for one in traces.values() for edge in (one.first, one.base + 1))
-        for one, other in combinations(traces.values(), 2):
-            edges.update(first for first, _, _ in one.digests.stretches(other.digests))
-        for first, end in pairwise(sorted(edges)):
+        traces = self.traces
+        runs_by_peer = {name: [*trace.kept, *trace.runs] for name, trace in traces.items()}
+        for first, end in pairwise(sorted({*cuts, *self._edges()})):
+            # Nothing changes between two edges, so the first entry stands for the whole range.
             sides: dict[tuple[int, bytes], list[str]] = {}
-            for name, some in runs.items():
-                if (at := bisect_right(some, first, key=itemgetter("first"))) and first <= some[at - 1]["last"]:
-                    sides.setdefault((some[at - 1]["term"], traces[name].digests.read(first, first)), []).append(name)
+            for name, runs in runs_by_peer.items():
+                begun = bisect_right(runs, first, key=itemgetter("first"))
+                if begun and first <= runs[begun - 1]["last"]:
+                    term_and_digest = runs[begun - 1]["term"], traces[name].digests.read(first, first)
+                    sides.setdefault(term_and_digest, []).append(name)
             yield first, end - 1, [Run(first, end - 1, term, tuple(names)) for (term, _), names in sides.items()]
+
+    def _edges(self) -> set[int]:
+        """Return the indexes at which a peer's run or recent past begins or has ended, or two peers part or agree again."""
+        edges: set[int] = set()
+        for trace in self.traces.values():
+            edges.update((trace.first, trace.base + 1))
+            for run in (*trace.kept, *trace.runs):
+                edges.update((run["first"], run["last"] + 1))
+        for trace, other in combinations(self.traces.values(), 2):
+            edges.update(first for first, _, _ in trace.digests.stretches(other.digests))
+        return edges
 
     @cached_property
     def runs(self) -> list[Run]:
         """All entries that some peer has, in order of the indexes."""
-        found: list[Run] = []
+        runs: list[Run] = []
         for first, last, sides in self.table():
-            kept = tuple(name for name, one in self.traces.items() if one.first <= first <= one.base)
-            found += sides or [Run(first, last, KEPT, kept)] * bool(kept)
-        return [run._replace(names=tuple(sorted(run.names))) for run in found]
+            keepers = tuple(name for name, trace in self.traces.items() if trace.first <= first <= trace.base)
+            if sides:
+                runs += sides
+            elif keepers:
+                runs.append(Run(first, last, KEPT, keepers))
+        return [run._replace(names=tuple(sorted(run.names))) for run in runs]
 
     @cached_property
     def _partings(self) -> list[list[Run]]:
         """The sides of each fork."""
-        found, apart = [], set[frozenset[str]]()
-        for sides in (list(some) for _, some in groupby(self.runs, key=attrgetter("first"))):
+        partings = []
+        already_apart: set[frozenset[str]] = set()
+        for _, runs in groupby(self.runs, key=attrgetter("first")):
+            sides = list(runs)
             pairs = {frozenset(pair) for a, b in combinations(sides, 2) for pair in product(a.names, b.names)}
-            found += [sorted(sides, key=attrgetter("names"))] * (not pairs <= apart)
-            apart |= pairs
-        return found
+            if not pairs <= already_apart:
+                partings.append(sorted(sides, key=attrgetter("names")))
+            already_apart |= pairs
+        return partings
 
     def gaps(self, *, damaged: bool = True) -> list[str]:
         """The entries that no peer has, in words: the compacted ones, and the `damaged` ones."""
@@ -264,18 +285,28 @@ class GroupHistory:
         """{fate, forked}. A tail that was never committed is forked, but does not make the group's own log so."""
         if run.term == KEPT:
             return {"fate": "yes", "forked": False}
-        together, holders = self.commitment(), set(run.names)
-        met = [
-            (holders.isdisjoint(side.names), self._fate_among(sides, side))
-            for sides in self._partings
-            if sides[0].first <= index and any(holders.intersection(side.names) for side in sides)
-            for side in sides
-        ]
-        rivals, fate = [found for is_rival, found in met if is_rival], together.of((run.term, index))
-        fate = "no" if fate == "unknown" and (False, "no") in met else fate
-        if any(index <= self.traces[name].base for name in holders):  # no log shows its term any more
-            return {"fate": "yes", "forked": any(rival != "no" for rival in rivals)}
-        forked = any(fate == "no" or rival != "no" for rival in rivals)
+        holders = set(run.names)
+        own_side_lost = False
+        rival_fates = []
+        for sides in self._partings:
+            follows_fork = sides[0].first <= index and any(holders.intersection(side.names) for side in sides)
+            if not follows_fork:
+                continue
+            for side in sides:
+                side_fate = self._fate_among(sides, side)
+                if holders.isdisjoint(side.names):
+                    rival_fates.append(side_fate)
+                elif side_fate == "no":
+                    own_side_lost = True
+
+        fate = self.commitment().of((run.term, index))
+        if fate == "unknown" and own_side_lost:  # it follows an entry that can never be committed
+            fate = "no"
+        rival_may_be_committed = any(rival != "no" for rival in rival_fates)
+        # A compacted entry was committed, although no log shows its term any more.
+        if any(index <= self.traces[name].base for name in holders):
+            return {"fate": "yes", "forked": rival_may_be_committed}
+        forked = rival_may_be_committed or (fate == "no" and bool(rival_fates))
         if forked and fate == "yes":  # the proof may be the other side's, if both have this term
             fate = self.commitment(*run.names).of((run.term, index))
         return {"fate": fate, "forked": forked}
@@ -295,13 +326,15 @@ def groups_of(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:
 
 def gaps_in(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems: Mapping[str, str]) -> list[str]:
     """What a group lacks whose peers have these ranges of entries. `problems` are those of their kept pasts, by name."""
-    found, done, why = [], 0, "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
-    for first, last in [*sorted(spans), (compacted + 1, compacted)]:
+    why = "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
+    gaps = []
+    done = 0
+    for first, last in [*sorted(spans), (compacted + 1, compacted)]:  # the empty span reveals a gap at the end
         if first > done + 1:
             state = f"are compacted{why}" if first - 1 <= compacted else "cannot be read"
-            found.append(f"group {gid}: entries {done + 1}..{first - 1} {state}")
+            gaps.append(f"group {gid}: entries {done + 1}..{first - 1} {state}")
         done = max(done, last)
-    return found
+    return gaps
 
 
 def _around(place: Path, index: int, style: Row) -> dict[int, str]:

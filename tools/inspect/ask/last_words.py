@@ -98,35 +98,48 @@ def _on_this_disk(relapses: Iterable[Relapse], first_ms: int | None) -> Iterator
 
 
 def _read(file: Path, lines: list[str]) -> LastWords:
+    """Go through the events of a peer's starts. Each reports "imported" first, and "recovered" when it has read its disk."""
     boot = term = began_ms = time_ms = alive_ms = 0
-    dead = ran = False
-    last: list[int] = []
+    dead = running = False
+    last_entry: list[int] = []
     deaths: list[Death] = []
     relapses: list[Relapse] = []
-    text: list[str] = []
-    for line in [*lines, '{"event": "end"}']:
+    plain_lines: list[str] = []  # since the last event
+    for line in [*lines, '{"event": "end"}']:  # the added event reveals a traceback at the end of the file
         event = _event(line)
         if event is None:
-            text.append(line)
+            plain_lines.append(line)
             continue
         kind = event["event"]
-        if kind in ("imported", "end") and not dead and any(TRACEBACK in one for one in text):
-            deaths.append(Death(time_ms, _exception(text), ran))
+
+        # A traceback was fatal only if its process reported nothing after it. An "error" before it is the same death.
+        process_ended = kind in ("imported", "end")
+        if process_ended and not dead and any(TRACEBACK in text for text in plain_lines):
+            deaths.append(Death(time_ms, _exception(plain_lines), running))
             dead = True
-        time_ms, text = _number(event, "time") or time_ms, []
+        plain_lines = []
+
+        time_ms = _number(event, "time") or time_ms
         if kind == "recovered":
-            before, last = last, _numbers(event, "last")
+            previous_last_entry = last_entry
+            last_entry = _numbers(event, "last")
             if older := _older(event, boot, term):
-                relapses.append(Relapse(alive_ms, time_ms, older, last > before))
-            boot, term, began_ms = _number(event, "boot"), _number(event, "term"), time_ms
+                relapses.append(Relapse(alive_ms, time_ms, older, ahead=last_entry > previous_last_entry))
+            boot = _number(event, "boot")
+            term = _number(event, "term")
+            began_ms = time_ms
+            running = True
         elif kind == "leader":
             term = _number(event, "term")
         elif kind == "error":
-            deaths.append(Death(time_ms, _one_line(str(event.get("text"))), ran))
-        if kind == "recovered" or (ran and kind != "imported"):
+            deaths.append(Death(time_ms, _one_line(str(event.get("text"))), running))
+
+        if running and kind != "imported":  # that event is already of the next process
             alive_ms = time_ms
-        ran = kind == "recovered" or (ran and kind not in ("imported", "error", "stopped"))
-        dead = dead if kind == "end" else kind == "error"
+        if kind in ("imported", "error", "stopped"):
+            running = False
+        if kind != "end":
+            dead = kind == "error"
     return LastWords(file, boot, term, began_ms, tuple(deaths), dead, tuple(relapses))
 
 

@@ -41,10 +41,11 @@ class MassWrite:
     @property
     def text(self) -> str:
         """In words."""
+        doubt = "" if self.whole else " (it may have begun earlier: not all entries before it are at hand)"
         return (
             f"a mass {self.kind} of {self.keys:,} keys in {named('group', self.groups)} by client {self.client}, "
-            f"from {iso(self.first_ms)} to {iso(self.last_ms)}"
-        ) + " (it may have begun earlier: not all entries before it are at hand)" * (not self.whole)
+            f"from {iso(self.first_ms)} to {iso(self.last_ms)}{doubt}"
+        )
 
 
 def _is_mass(run: WriteRun) -> bool:

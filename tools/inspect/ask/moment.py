@@ -140,12 +140,14 @@ class _Directories:
         return {place: disk for place, disk in self._disks.items() if disk.gid == gid}
 
     def _read_ends(self, paths: Sequence[Path]) -> dict[Path, DiskEnd]:
+        """Ask each directory where it ends, and note those left unread. Raise `Failure` unless they show one cluster."""
         for path in paths:
             if is_address(path):
                 fail(f"{path} is an address, but a point in time is read from peers' directories", USAGE)
             if not path.exists():
                 fail(f"{path} does not exist", UNREACHABLE)
-        scope, now_ms = scope_of(paths), time.time_ns() // 1_000_000
+        scope = scope_of(paths)
+        now_ms = time.time_ns() // 1_000_000
         disks: dict[Path, DiskEnd] = {}
         for place in scope.places:
             try:
@@ -154,8 +156,11 @@ class _Directories:
                 self._unread.append(error.message)
                 continue
             disk = typed(DiskEnd, row)
-            disks[place] = replace(disk, alive_ms=max(disk.alive_ms, now_ms)) if disk.shape.running else disk
-            if disks[first := next(iter(disks))].cluster != disk.cluster:
+            if disk.shape.running:  # it is alive now, however long ago it last wrote
+                disk = replace(disk, alive_ms=max(disk.alive_ms, now_ms))
+            disks[place] = disk
+            first = next(iter(disks))
+            if disks[first].cluster != disk.cluster:
                 fail(f"{first} and {place} belong to different clusters: give the peers of one", USAGE)
         self._unread += [f"{path} is missing or empty" for path in scope.lost]
         if others := [*scope.aside, *scope.beside]:
@@ -174,66 +179,107 @@ class _Directories:
         return Controllers()
 
     def read(self, file: IO[bytes]) -> ClusterAt:
-        wanted, at_ms = _wanted(self._question.keys, self._question.shards), self._question.at_ms
-        for gid, group in self._groups.items():
-            if gid not in self._without and any(disk.nums.keys() & wanted for disk in group.disks.values()):
-                group.read()
-            elif gid not in self._without:  # it has never had these shards
-                group.found = GroupAt()
+        """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is missing."""
+        wanted = _wanted(self._question.keys, self._question.shards)
+        self._read_groups(wanted)
         chosen = {shard: copy_of(shard, self._groups, self._controllers) for shard in wanted}
-        missing = {shard: one.gid for shard, one in chosen.items() if isinstance(one, Missing)}
+        missing = {shard: copy.gid for shard, copy in chosen.items() if isinstance(copy, Missing)}
         self._refuse(missing)
-        copies = {shard: one for shard, one in chosen.items() if isinstance(one, ShardAt)}
+        copies = {shard: copy for shard, copy in chosen.items() if isinstance(copy, ShardAt)}
         if not copies:
             fail("--without: no shard is left to back up", USAGE)
+
+        at_ms = self._question.at_ms
         end_ms = max(disk.alive_ms for disk in self._disks.values())
-        found = ClusterAt(file, self._header(frozenset(missing), end_ms), copies, notes=self._unread)
+        cluster = ClusterAt(file, self._header(frozenset(missing), end_ms), copies, notes=self._unread)
         if at_ms is not None and at_ms > end_ms:
-            found.limits.append(f"the disks end at {iso(end_ms)}, so they prove nothing about {iso(at_ms)}")
-        used = {gid for copy in copies.values() for gid in (copy.gid, copy.target)}
-        used |= {gid for shard, gid in enumerate(self._controllers.owners) if shard in copies}  # its disk may lag
+            cluster.limits.append(f"the disks end at {iso(end_ms)}, so they prove nothing about {iso(at_ms)}")
+        self._add_remarks_of_groups(cluster)
+        if at_ms:
+            cluster.notes += self._mass_write_notes(at_ms)
+        if self._is_for_backup:
+            cluster.notes += self._token_notes(cluster.header)
+        return cluster
+
+    @property
+    def _is_for_backup(self) -> bool:
+        return self._question.with_undecided
+
+    def _read_groups(self, shards: Sequence[int]) -> None:
         for gid, group in self._groups.items():
-            found.notes += group.problems
-            if gid in used:
-                found.limits += group.limits()
-                found.notes += group.notes(found.header.began_ms)
+            if gid in self._without:
+                continue
+            if any(disk.nums.keys() & shards for disk in group.disks.values()):
+                group.read()
+            else:  # it has never had these shards
+                group.found = GroupAt()
+
+    def _add_remarks_of_groups(self, cluster: ClusterAt) -> None:
+        """Add the problems of all groups, and the limits and notes of those on which the answer depends."""
+        involved = {gid for copy in cluster.copies.values() for gid in (copy.gid, copy.target)}
+        # An owner counts even without a copy: its disk may lag.
+        involved |= {gid for shard, gid in enumerate(self._controllers.owners) if shard in cluster.copies}
+        for gid, group in self._groups.items():
+            cluster.notes += group.problems
+            if gid in involved:
+                cluster.limits += group.limits()
+                cluster.notes += group.notes(cluster.header.began_ms)
+
+    def _mass_write_notes(self, at_ms: int) -> Iterator[str]:
         histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}
         groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
-        for one in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys) if at_ms else ():
-            text = replace(one, whole=one.whole and bool(self._controllers.owners)).text  # only they know all groups
-            found.notes.append(f"this time is in the middle of {text}. Only to undo that, use {one.before}")
-        if self._question.with_undecided:
-            found.notes += self._token_notes(found.header)
-        return found
+        knows_all_groups = bool(self._controllers.owners)
+        for write in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys):
+            text = replace(write, whole=write.whole and knows_all_groups).text
+            yield f"this time is in the middle of {text}. Only to undo that, use {write.before}"
 
     def _refuse(self, missing: Mapping[int, int | None]) -> None:
-        """Raise `Failure` for shards that are missing, unless the user has left out their group."""
+        """Raise `Failure` for missing shards, unless the user has left out their group.
+
+        `missing` has the group that should have each shard, or None if that is not known.
+        """
         unread = {gid for gid, group in self._groups.items() if group.found is None} - self._without
-        excused: set[int | None] = {*self._without, *([None] if self._without and not unread else [])}
-        if not (missing := {shard: gid for shard, gid in missing.items() if gid not in excused}):
-            return
-        gids = {gid for gid in missing.values() if gid} | (unread if None in missing.values() else set())
-        groups = [self._groups[gid] for gid in sorted(gids & unread)]
-        reasons = [f"no directory of {named('group', gone)} was read"] if (gone := gids - self._groups.keys()) else []
-        times = self._earliest_times(missing, groups)
-        if times:
-            reasons.append(f"after that, the earliest time that these disks can show is {iso(max(times))}")
-        reasons += [problem for group in groups for problem in group.problems]
-        reasons = [*(reasons or ["none of these disks has a copy: give the directories of all groups"]), *self._unread]
-        if self._question.with_undecided and not times:
-            options = " ".join(f"--without {gid}" for gid in sorted(gids)) or "--without GID"
+        excused: set[int | None] = set(self._without)
+        if self._without and not unread:
+            excused.add(None)  # all other groups at hand were read, and do not have the shard
+        unexcused = {shard: gid for shard, gid in missing.items() if gid not in excused}
+        if unexcused:
+            reasons = self._why_missing(unexcused, unread)
+            when = f" as of {iso(self._question.at_ms)}" if self._question.at_ms else ""
+            fail(f"{named('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}", UNREACHABLE)
+
+    def _why_missing(self, missing: Mapping[int, int | None], unread: set[int]) -> list[str]:
+        """Say why shards are missing, and what to do. `unread` are the groups whose disks could not answer."""
+        holders = {gid for gid in missing.values() if gid}
+        if None in missing.values():  # any group that could not answer may have such a shard
+            holders |= unread
+        unread_holders = [self._groups[gid] for gid in sorted(holders & unread)]
+
+        reasons = []
+        if not_given := holders - self._groups.keys():
+            reasons.append(f"no directory of {named('group', not_given)} was read")
+        later_times = self._earliest_times(missing, unread_holders)
+        if later_times:
+            reasons.append(f"after that, the earliest time that these disks can show is {iso(max(later_times))}")
+        for group in unread_holders:
+            reasons += group.problems
+        if not reasons:
+            reasons.append("none of these disks has a copy: give the directories of all groups")
+        reasons += self._unread
+        if self._is_for_backup and not later_times:
+            options = " ".join(f"--without {gid}" for gid in sorted(holders)) or "--without GID"
             reasons.append(f"{options} saves the other shards")
-        when = f" as of {iso(self._question.at_ms)}" if self._question.at_ms else ""
-        fail(f"{named('shard', missing)} cannot be read{when}: {'; '.join(reasons)}", UNREACHABLE)
+        return reasons
 
     def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupDisks]) -> list[int]:
-        """These shards can be read from the latest of these times. A group that got them later does not limit the time
-        before the first configuration."""
-        starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
-        first = {gid for shard, gid in enumerate(self._controllers.first_owners) if shard in shards}
-        if first and first <= self._groups.keys():
-            return [starts[gid] for gid in first & starts.keys()] or self._next_installs(shards) or [*starts.values()]
-        return [*starts.values()] or self._next_installs(shards)
+        """Return times from the latest of which these shards can be read, or none if that is not known."""
+        window_starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
+        first_owners = {gid for shard, gid in enumerate(self._controllers.first_owners) if shard in shards}
+        if first_owners and first_owners <= self._groups.keys():
+            # A group that got the shards later does not limit a time before the first configuration.
+            of_first_owners = [window_starts[gid] for gid in first_owners & window_starts.keys()]
+            return of_first_owners or self._next_installs(shards) or list(window_starts.values())
+        return list(window_starts.values()) or self._next_installs(shards)
 
     def _next_installs(self, shards: Collection[int]) -> list[int]:
         """When each of these shards next arrived on a given disk. Empty unless all did."""

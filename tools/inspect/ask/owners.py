@@ -23,39 +23,52 @@ class Missing(NamedTuple):
 
 
 def _rank(copy: ShardAt) -> tuple[int, int]:
-    """Within one change: the freeze, the install, and the keep of a cancellation. A deleted copy counts by its install,
-    because cancelled changes raise its number."""
-    if copy.state == State.DELETED:
-        return copy.arrived, 1
-    return copy.num, 0 if copy.state == State.FROZEN else 1 if copy.num == copy.arrived else 2
+    """Rank a copy by its change, and by its step within that change."""
+    frozen, installed, kept_by_cancellation = range(3)
+    if copy.state == State.DELETED:  # it counts by its install, because cancelled changes raise its number
+        return copy.arrived, installed
+    if copy.state == State.FROZEN:
+        return copy.num, frozen
+    return copy.num, installed if copy.num == copy.arrived else kept_by_cancellation
 
 
 def copy_of(shard: int, groups: Mapping[int, GroupDisks], controllers: Controllers) -> ShardAt | Missing:
-    """The copy that counts. Raises `Unreadable`."""
-
-    def was_read(gid: int) -> bool:
-        return gid in groups and groups[gid].found is not None
-
+    """Return the copy of a shard that counts, or the group that should have it. Raises `Unreadable`."""
     owner = controllers.owners[shard] if controllers.owners else None
-    copies = [group.shards[shard] for group in groups.values() if shard in group.shards]
-    copy = max((one for one in copies if one.state == State.SERVING or one.target is not None), key=_rank, default=None)
-    if copy is None:
+    records = [group.shards[shard] for group in groups.values() if shard in group.shards]
+    served_or_sent = (record for record in records if record.state == State.SERVING or record.target is not None)
+    copy = max(served_or_sent, key=_rank, default=None)
+    if copy is None:  # a shard that no group owns is empty, not missing
         return ShardAt(shard) if owner == NOBODY else Missing(owner)
-    if owner and not was_read(owner) and copy.num <= controllers.num:
+    # Only a copy from a later change than the controllers' can overrule their owner.
+    if owner and not _was_read(owner, groups) and copy.num <= controllers.num:
         return Missing(owner)
     if copy.target is None or copy.target == NOBODY:
-        found = groups[copy.gid].found
-        if owner is None or (found and not found.passed and not groups[copy.gid].sees_every_commit):
-            for gid, group in groups.items():  # the copy may be stale, and nothing dates the later move
-                if not was_read(gid) and any(disk.nums.get(shard, 0) > copy.num for disk in group.disks.values()):
-                    return Missing(gid)
-        return copy
-    if not was_read(copy.target):
+        return _unless_outdated(copy, groups, owner)
+
+    # The shard was frozen for a move. Only the target can show that it has not been written there since.
+    if not _was_read(copy.target, groups):
         return Missing(copy.target)
     target = groups[copy.target]
     if target.shards.get(shard, copy).num > copy.num and owner != copy.gid:
         return Missing(owner)  # it has moved on from there
     return copy if copy.state == State.FROZEN else _handed_over(copy, groups[copy.gid], target)
+
+
+def _was_read(gid: int, groups: Mapping[int, GroupDisks]) -> bool:
+    return gid in groups and groups[gid].found is not None
+
+
+def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int | None) -> ShardAt | Missing:
+    """Return a copy that shows no move, unless the shard may have gone to a group that could not be read."""
+    holder = groups[copy.gid]
+    holder_may_lag = holder.found and not holder.found.passed and not holder.sees_every_commit
+    if owner is None or holder_may_lag:
+        for gid, group in groups.items():
+            knows_later_change = any(disk.nums.get(copy.shard, 0) > copy.num for disk in group.disks.values())
+            if knows_later_change and not _was_read(gid, groups):  # nothing dates that move
+                return Missing(gid)
+    return copy
 
 
 def _handed_over(deleted: ShardAt, source: GroupDisks, target: GroupDisks) -> ShardAt | Missing:

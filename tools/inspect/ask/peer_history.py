@@ -62,23 +62,38 @@ def peer_history(
     newer = {} if is_address(peer.place) else {"known_from": twin and twin.replays_from, "progress": True}
     head, *rows, end = without_reports(ask("history", peer.place, export=export, **options, **newer), progress)
     head["peer"] = label or head["peer"]
-    for row in rows:
-        fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
-        row |= {"peer": head["peer"], "committed": fate == "yes", "fate": fate}
-        if (token := row.get("token")) and row["by"] == token_words(token) and token in peer.token_names:
-            row["by"] = token_words(token, peer.token_names[token])
+    _complete_operations(rows, peer, head["peer"])
+
     if not question.in_hex and key_meant(question.key) != question.key:
-        options["exact"] = True
+        options["exact"] = True  # and not the binary key that is shown like this text
     options |= peer.options(question.shards, through_log=True)
     now = None
-    if not (twin and twin.now and end["stopped_at"]):
+    twin_knows_now = twin and twin.now and end["stopped_at"]
+    if not twin_knows_now:
         now = maybe("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits
+
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
     unknown = end.get("unknown", head["first"] - 1)  # a peer before 0.7.0 does not tell
-    found = KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)
-    found.replays_from = end.get("replays_from", head["last"] + 1)
+    history = KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)
+    history.replays_from = end.get("replays_from", head["last"] + 1)
     if twin and end["stopped_at"]:
-        found.operations += [row for row in twin.operations if end["stopped_at"] <= row["index"] <= head["last"]]
-        head["last"] = min(head["last"], twin.head["last"])  # a running peer has gone on meanwhile
-        found.now, found.is_borrowed = now or twin.now, True
-    return found
+        _borrow(history, twin, end["stopped_at"])
+    return history
+
+
+def _complete_operations(operations: list[Row], peer: AtHand, name: str) -> None:
+    """Add the peer's name, and what only the peers beside it know: later commits, and the names of tokens."""
+    for row in operations:
+        fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
+        row |= {"peer": name, "committed": fate == "yes", "fate": fate}
+        if (token := row.get("token")) and row["by"] == token_words(token) and token in peer.token_names:
+            row["by"] = token_words(token, peer.token_names[token])
+
+
+def _borrow(history: KeyHistory, twin: KeyHistory, stopped_at: int) -> None:
+    """Complete a history whose replay has stopped at an index with what its twin has from there on."""
+    head = history.head
+    history.operations += [row for row in twin.operations if stopped_at <= row["index"] <= head["last"]]
+    head["last"] = min(head["last"], twin.head["last"])  # a running peer has gone on meanwhile
+    history.now = history.now or twin.now
+    history.is_borrowed = True

@@ -69,17 +69,19 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     with suppress(OSError):  # most questions need no temporary files
         folder = mkdtemp(prefix="shardkv-inspect-")  # the process may die and leave them
     starts = [_starts(place) for place in places]
-    said, out = _pipe()
-    complained, complaints_to = _pipe()
+    answer_pipe, stdout = _pipe()
+    complaint_pipe, stderr = _pipe()
     start = Start([f"shardkv.tools.inspect.{module}"], words)
-    end = fork_server().start(start, out, complaints_to, environment={**child_environment(), "TMPDIR": folder})
-    os.close(out)
-    os.close(complaints_to)
-    whole, cut_off = True, ""
+    exit_status = fork_server().start(start, stdout, stderr, environment={**child_environment(), "TMPDIR": folder})
+    os.close(stdout)
+    os.close(stderr)
+
+    line_is_whole = True
+    cut_off = ""  # why the answer is incomplete; raised only after all that could be read
     try:
-        for line in said:
-            whole = line.endswith("\n")
-            if not whole:
+        for line in answer_pipe:
+            line_is_whole = line.endswith("\n")
+            if not line_is_whole:  # the process ended while it wrote
                 break
             answer = json.loads(line)
             if "error" in answer:
@@ -89,18 +91,19 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             cut_off = answer.pop("cut_off", cut_off)
             yield answer if module == "verbs" else old_peers.answer(verb, answer)
     finally:
-        said.close()
-        with complained, end:
-            complaints = complained.read().strip().splitlines()
-            code = int(end.read() or FAILED)
+        answer_pipe.close()  # first, or a process with more to write would never end
+        with complaint_pipe, exit_status:
+            complaints = complaint_pipe.read().strip().splitlines()
+            code = int(exit_status.read() or FAILED)
         if folder:
             shutil.rmtree(folder, ignore_errors=True)
-    if code < 0:
+
+    if code < 0:  # killed by a signal
         for place, before in zip(places, starts, strict=True):
             if _starts(place) != before:  # it may have overwritten the pages that were being read
                 raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
         raise Unreadable(places[0], *why_killed(-code))
-    if code not in (0, UNREACHABLE) or not whole:
+    if code not in (0, UNREACHABLE) or not line_is_whole:
         raise Unreadable(places[0], *why_failed(complaints[-1] if complaints else f"exit code {code}"))
     if cut_off:
         raise Unreadable(places[0], cut_off)
@@ -160,7 +163,7 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
     Several processes read a long log, each its share of the blocks. The first one says how many are useful. The
     others are started when their first block is due, so the first lines appear as soon as with one process.
     """
-    alone = wanted.get("limit") or wanted.get("tail") or is_address(place)
+    needs_one_reader = wanted.get("limit") or wanted.get("tail") or is_address(place)
     answers: list[Generator[Row, None, None]] = []
     with ExitStack() as stack:
 
@@ -168,16 +171,17 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
             answers.append(stack.enter_context(closing(ask("log", place, form=form, **share, **wanted))))
             return next(answers[-1])
 
-        begun = start(readers=1 if alone else min(READERS_MAX, os.cpu_count() or 1), alone=ALONE)
-        readers = begun.pop("readers")
-        for number in count():
-            if number == len(answers) < readers:
-                start(readers=readers, reader=number, within=[begun["first"], begun["last"]])
-            while (block := next(answers[number % readers], None)) is not None:
-                yield block | begun
-                if not block["more"]:
+        heading = start(readers=1 if needs_one_reader else min(READERS_MAX, os.cpu_count() or 1), alone=ALONE)
+        readers = heading.pop("readers")
+        for turn in count():
+            if turn == len(answers) < readers:
+                # All must divide the same range, also if the log grows meanwhile.
+                start(readers=readers, reader=turn, within=[heading["first"], heading["last"]])
+            while (block := next(answers[turn % readers], None)) is not None:
+                yield block | heading
+                if not block["more"]:  # the next reader's turn
                     break
-            else:
+            if block is None:
                 break
         for answer in answers:
             for _ in answer:  # only at its end it says whether all of it could be read

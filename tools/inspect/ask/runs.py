@@ -150,27 +150,28 @@ def list_runs(
     ids of access tokens to their names, to say who wrote. `around` is a first and a last time in ms: it asks for a quick
     look at the batches and deletes between them, which may leave out other writes.
     """
-    found = RunList()
+    listing = RunList()
     watched = None if key is None else key.hex()
     options = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
     with ExitStack() as stack:
         files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
         for number, (gid, group) in enumerate(sorted(groups.items())):
             of_group = part_of(progress, number, len(groups))
-            found.complete_after[gid] = _read_group(group, options, files[gid], found, of_group) if group else None
-        batches, singles = (merge(*(_writes(pair[side], gid) for gid, pair in files.items())) for side in (0, 1))
-        runs = _grouped(batches)
+            listing.complete_after[gid] = _read_group(group, options, files[gid], listing, of_group) if group else None
+        batches = merge(*(_writes(file, gid) for gid, (file, _) in files.items()))
+        singles = merge(*(_writes(file, gid) for gid, (_, file) in files.items()))
+        runs = _grouped(batches)  # first, because a single put may belong to a load that begins after it
         runs += _grouped(_outside_of_loads(singles, runs))
-    found.runs = sorted(runs, key=attrgetter("first_ms", "last_ms"))
+    listing.runs = sorted(runs, key=attrgetter("first_ms", "last_ms"))
     for run in runs:
-        run.whole = all(
-            ms is not None and (not ms or ms <= run.first_ms - PAUSE_MS) for ms in found.complete_after.values()
-        )
-    return found
+        # Only a whole pause before it, in every group, shows that a run did not begin earlier.
+        pause_began_ms = run.first_ms - PAUSE_MS
+        run.whole = all(ms is not None and (ms == 0 or ms <= pause_began_ms) for ms in listing.complete_after.values())
+    return listing
 
 
 def _read_group(
-    group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], found: RunList, progress: Progress
+    group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], listing: RunList, progress: Progress
 ) -> int | None:
     """Read the recent writes of one shard group from its peers into two temporary `files`, as JSON: batch operations into
     the first, and other writes into the second. `options` are arguments for `read.write_counts.write_counts`. What could
@@ -184,8 +185,10 @@ def _read_group(
     """
     if not (shapes := group.shapes):
         return None
-    newest, proof = max(shapes.values(), key=attrgetter("last")), group.commitment()
-    done, complete_after = 0, None
+    newest = max(shapes.values(), key=attrgetter("last"))
+    committed = group.commitment().last.index
+    done = 0
+    complete_after: int | None = None
     for place, last in _sources(group, whole_past=not options["around"]):
         if last <= done:
             continue
@@ -194,26 +197,31 @@ def _read_group(
         try:
             for page in without_reports(answer, progress):
                 if "rows" in page:
-                    for file, is_batch in zip(files, (True, False), strict=True):
-                        file.write(json.dumps([row for row in page["rows"] if row[2] is is_batch]) + "\n")
+                    _spool(page["rows"], files)
                     continue
-                if page["start"] > done or not done:
+                follows_a_gap = page["start"] > done
+                if follows_a_gap or not done:
                     complete_after = page["start_ms"]
                 done = page["end"]
         except Unreadable as error:
-            found.limits.append(error.message)
-            found.damaged |= error.exit_code != UNREACHABLE
-    read, voters = (
-        {shape.peer for shape in shapes.values() if shape.counts} & {*dict(newest.voters)},
-        len(newest.voters),
-    )
-    if 2 * len(read) < voters:
-        found.limits.append(f"the newest writes of group {group.gid}: only {len(read)} of {voters} voters were read")
-    if done > proof.last.index:
-        found.limits.append(
-            f"whether group {group.gid} committed its entries after {proof.last.index}: they are counted"
-        )
-    return None if done < newest.last.index else complete_after if done else 0
+            listing.limits.append(error.message)
+            listing.damaged |= error.exit_code != UNREACHABLE
+
+    voters = len(newest.voters)
+    read = len({shape.peer for shape in shapes.values() if shape.counts} & dict(newest.voters).keys())
+    if 2 * read < voters:  # the others are a majority, and can commit alone
+        listing.limits.append(f"the newest writes of group {group.gid}: only {read} of {voters} voters were read")
+    if done > committed:
+        listing.limits.append(f"whether group {group.gid} committed its entries after {committed}: they are counted")
+    if done < newest.last.index:  # the newest writes are missing
+        return None
+    return complete_after if done else 0  # empty logs lack nothing
+
+
+def _spool(rows: Sequence[Sequence[object]], files: Sequence[IO[str]]) -> None:
+    """Append the batches among these rows of `Write` to the first file, and the other writes to the second."""
+    for file, is_batch in zip(files, (True, False), strict=True):
+        file.write(json.dumps([row for row in rows if row[2] is is_batch]) + "\n")
 
 
 def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[Path, int]]:

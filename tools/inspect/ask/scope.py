@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from shardkv.places import MANIFEST_FILE, RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name, settings_file, split_name
 from shardkv.shell import command
@@ -75,37 +76,71 @@ def scope_of(paths: Iterable[Path]) -> Scope:
     settings file, which `server-*` matches too, becomes the directory beside it. Other paths stay as they are, so that the
     command complains about them."""
     given = tuple(dict.fromkeys(paths))
-    places: dict[Path, None] = {}
-    folders, lost, aside, beside = [], [], [], []
+    search = _Search()
     for path in given:
-        inside = _peers_in(path)
-        below = [] if _is_peer(path) else list(_machines(path, DEPTH))
-        if not inside and not below and (_is_peer(path) or not os.access(path / MANIFEST_FILE, os.F_OK)):
+        search.add(path)
+    return search.scope(given)
+
+
+@dataclass
+class _Search:
+    """The parts of a `Scope`, while they are collected. `places` is an ordered set."""
+
+    places: dict[Path, None] = field(default_factory=dict)
+    folders: list[ClusterFolder] = field(default_factory=list)
+    lost: list[Path] = field(default_factory=list)
+    aside: list[Path] = field(default_factory=list)
+    beside: list[Path] = field(default_factory=list)
+
+    def add(self, path: Path) -> None:
+        """Add what one given path stands for."""
+        peers = _peers_in(path)
+        machines = [] if _is_peer(path) else list(_machines(path, DEPTH))
+        is_cluster = peers or machines or (not _is_peer(path) and os.access(path / MANIFEST_FILE, os.F_OK))
+        if not is_cluster:
             data = path.with_suffix("") if path.suffix == ".toml" else path
-            places[data if _is_peer(data) else path] = None
-            continue
-        own = [_folder(path, inside)]
-        if inside or own[0].local:
-            beside += [folder for folder in below if _peers_in(folder)]
+            self.places[data if _is_peer(data) else path] = None
+            return
+
+        folders = [_folder(path, peers)]
+        if peers or folders[0].local:  # the peers belong right here, so those further down are not read
+            self.beside += [machine for machine in machines if _peers_in(machine)]
         else:
-            own += [_machine(folder) for folder in below]
-            inside = [one for folder in below for one in _peers_in(folder)]
-        folders += own
-        aside += [one for one in inside if one.name.endswith((REPLACED, REMOVED))]
-        lost += sorted({*filter(_is_empty, inside), *(one for folder in own for one in _absent(folder))} - {*aside})
-        found = [one for one in inside if one not in aside and one not in lost]
-        aside += [old for one in found for old in (one / INSIDE, *sorted(one.glob(f"*{REPLACED}"))) if _is_peer(old)]
-        places |= dict.fromkeys(found if found or lost else [path])
-    read = {os.path.realpath(folder.path) for folder in folders} | {os.path.realpath(one.parent) for one in places}
-    return Scope(
-        _each_once(list(places)),
-        tuple(folders),
-        tuple(lost),
-        tuple(one for one in _each_once(aside) if one not in places),
-        tuple(one for one in beside if os.path.realpath(one) not in read),
-        dict(one for folder in folders if not folder.local for one in _expected(folder)),
-        given,
-    )
+            folders += [_machine(machine) for machine in machines]
+            peers = [peer for machine in machines for peer in _peers_in(machine)]
+        self.folders += folders
+
+        present = self._sort_out(peers, folders)
+        if present or self.lost:
+            self.places |= dict.fromkeys(present)
+        else:  # the command will complain about it
+            self.places[path] = None
+
+    def _sort_out(self, peers: list[Path], folders: list[ClusterFolder]) -> list[Path]:
+        """Note the old and the lost disks of a cluster, and return the other `peers`."""
+        self.aside += [peer for peer in peers if peer.name.endswith((REPLACED, REMOVED))]
+        lost = set(filter(_is_empty, peers))
+        for folder in folders:
+            lost.update(_absent(folder))
+        self.lost += sorted(lost.difference(self.aside))
+        present = [peer for peer in peers if peer not in self.aside and peer not in self.lost]
+        for peer in present:  # an old disk may also lie inside its successor's directory
+            self.aside += filter(_is_peer, (peer / INSIDE, *sorted(peer.glob(f"*{REPLACED}"))))
+        return present
+
+    def scope(self, given: tuple[Path, ...]) -> Scope:
+        """Return the result. What one path has left aside or beside is not listed so if another path has it read."""
+        read = {os.path.realpath(folder.path) for folder in self.folders}
+        read |= {os.path.realpath(place.parent) for place in self.places}
+        return Scope(
+            places=_each_once(list(self.places)),
+            folders=tuple(self.folders),
+            lost=tuple(self.lost),
+            aside=tuple(disk for disk in _each_once(self.aside) if disk not in self.places),
+            beside=tuple(folder for folder in self.beside if os.path.realpath(folder) not in read),
+            expected=dict(peer for folder in self.folders if not folder.local for peer in _expected(folder)),
+            given=given,
+        )
 
 
 def _peers_in(path: Path) -> list[Path]:
@@ -132,23 +167,45 @@ def _settings_in(folder: Path) -> list[str]:
     return [one.stem for one in _children(folder) if one.suffix == ".toml" and split_name(one.stem)]
 
 
-def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
-    """A machine may have the settings of all peers. So a file counts only if those of its group's other peers are not here,
-    or if several peers of one group have their data here, and the same host."""
-    names, peers = _settings_in(folder.path), []
+class _Settings(NamedTuple):
+    """What a peer's settings file says.
+
+    `is_alone`: the folder has no settings of its group's other peers, or, for a group of one, of any other peer.
+    """
+
+    name: str
+    data: Path
+    host: str
+    incarnation: int
+    is_alone: bool
+
+
+def _read_settings(folder: Path) -> list[_Settings]:
+    """Read the peers' settings in a folder, and skip the files that cannot be used."""
+    names = _settings_in(folder)
+    peers = []
     for name in names:
         with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
-            file = read_toml(settings_file(folder.path, name))
+            file = read_toml(settings_file(folder, name))
             own = file["peers"][str(file["peer"])]
             others = {peer_name(file["gid"], int(peer)) for peer in file["peers"]} - {name}
-            alone = others.isdisjoint(names) and bool(others or len(names) == 1)
+            is_alone = others.isdisjoint(names) if others else len(names) == 1
             host = own["address"].rpartition(":")[0]
-            peers.append((name, folder.path / file["data"], host, int(own["incarnation"]), alone))
-    sizes = Counter((name.rpartition("-")[0], host) for name, data, host, _, _ in peers if _is_peer(data))
-    here = {host for (_, host), size in sizes.items() if size > 1}
-    for name, data, host, incarnation, alone in peers:
-        if data.parent == folder.path and not _is_peer(data) and (alone or host in here):
-            yield data, (name, incarnation)
+            peers.append(_Settings(name, folder / file["data"], host, int(own["incarnation"]), is_alone))
+    return peers
+
+
+def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
+    """Yield the directories that the settings on a machine name in vain, each with its peer and incarnation."""
+    peers = _read_settings(folder.path)
+    # A machine may have the settings of all peers. So a file counts only if it is alone, or if several peers of one
+    # group have their data here, and the same host.
+    by_group_and_host = Counter((peer.name.rpartition("-")[0], peer.host) for peer in peers if _is_peer(peer.data))
+    own_hosts = {host for (_, host), size in by_group_and_host.items() if size > 1}
+    for peer in peers:
+        runs_here = peer.is_alone or peer.host in own_hosts
+        if peer.data.parent == folder.path and not _is_peer(peer.data) and runs_here:
+            yield peer.data, (peer.name, peer.incarnation)
 
 
 def is_served(place: Path) -> bool:
@@ -222,32 +279,40 @@ def _absent(folder: ClusterFolder) -> Iterator[Path]:
 def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
     """The file is read without the secrets beside it, which only the cluster's own user may read."""
     try:
-        found = read_toml(path / MANIFEST_FILE)
-        cluster, local = bytes.fromhex(found["cluster"]).hex(), found.get("local", True) is True
-        groups = {int(gid): group for gid, group in found["groups"].items()}
-        removed = frozenset(gid for gid, group in groups.items() if not group.get("active", True))
-        incarnations = {
-            peer_name(gid, peer): int(incarnation)
-            for gid, group in groups.items()
-            if local and group.get("created") and gid not in removed
-            for peer, incarnation in zip(group.get("peers", count()), group["incarnations"], strict=False)
-        }
-        first = groups.get(0, {})
-        controllers = {
-            peer_name(0, peer): str(address)
-            for peer, address in zip(first.get("peers", count()), first.get("addresses", ()), strict=False)
-        }
-        source, highest = str(found.get("source", "")), max(groups, default=0)
-        unstarted = () if local or first.get("created") else tuple(map(int, first.get("incarnations", ())))
-        return ClusterFolder(path, local, cluster, incarnations, removed, "", source, highest, controllers, unstarted)
+        return _from_manifest(path, read_toml(path / MANIFEST_FILE))
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings
-        sizes = Counter(name[0] for one in inside if (name := split_name(one.name)))
-        return ClusterFolder(path, max(sizes.values(), default=0) > 1 and not any(path.glob("*.toml")))
+        group_sizes = Counter(name[0] for peer in inside if (name := split_name(peer.name)))
+        are_gathered = max(group_sizes.values(), default=0) > 1 and not any(path.glob("*.toml"))
+        return ClusterFolder(path, whole=are_gathered)
     except OSError as error:
-        return ClusterFolder(path, False, unreadable=error.strerror or str(error))
+        return ClusterFolder(path, whole=False, unreadable=error.strerror or str(error))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        return ClusterFolder(
-            path,
-            False,
-            unreadable=f"it is not the file of a cluster ({type(error).__name__}: {without_secrets(str(error))})",
-        )
+        why = f"it is not the file of a cluster ({type(error).__name__}: {without_secrets(str(error))})"
+        return ClusterFolder(path, whole=False, unreadable=why)
+
+
+def _from_manifest(path: Path, manifest: Mapping[str, Any]) -> ClusterFolder:
+    cluster = bytes.fromhex(manifest["cluster"]).hex()
+    local = manifest.get("local", True) is True
+    groups = {int(gid): group for gid, group in manifest["groups"].items()}
+    removed = frozenset(gid for gid, group in groups.items() if not group.get("active", True))
+    incarnations = {}
+    for gid, group in groups.items():
+        must_be_here = local and group.get("created") and gid not in removed
+        if must_be_here:
+            for peer, incarnation in zip(group.get("peers", count()), group["incarnations"], strict=False):
+                name = peer_name(gid, peer)
+                incarnations[name] = int(incarnation)
+    group_0 = groups.get(0, {})
+    addresses = zip(group_0.get("peers", count()), group_0.get("addresses", ()), strict=False)
+    return ClusterFolder(
+        path,
+        whole=local,
+        cluster=cluster,
+        incarnations=incarnations,
+        removed=removed,
+        controllers={peer_name(0, peer): str(address) for peer, address in addresses},
+        source=str(manifest.get("source", "")),
+        highest=max(groups, default=0),
+        unstarted=() if local or group_0.get("created") else tuple(map(int, group_0.get("incarnations", ()))),
+    )

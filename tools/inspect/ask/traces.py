@@ -59,13 +59,25 @@ class PeerTrace:
 def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = "") -> PeerTrace:
     """To save time, it leaves out compacted entries that one of the `others` has. If it is `compared`, it has only the
     entries, with their digests: those of the "log", or "all". Raises `Unreadable`."""
-    known = [(one.gid, one.first, one.durable) for one in others if not one.gaps and (one.kept or one.first == 1)]
+    with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == 1))
+    known = [(other.gid, other.first, other.durable) for other in with_whole_past]
     if is_address(place):
         answers = _sketch(place) if compared else ask("trace", place)
     else:
         answers = ask("trace", place, known=known, compared=compared)
-    trace = PeerTrace(head := PeerSummary.from_row(next(answers)), place=place)
-    trace.first, trace.digests.read_later = (head.first or head.base).index + (head.first is None), True
+    head = PeerSummary.from_row(next(answers))
+    trace = PeerTrace(head, place=place)
+    trace.first = head.base.index + 1 if head.first is None else head.first.index
+    trace.digests.read_later = True
+    words = None if compared else last_words(place)
+    if words and place.name == trace.name:  # the log of events is found by the directory's name
+        trace.deaths = words.deaths
+    _fill(trace, answers)
+    return trace
+
+
+def _fill(trace: PeerTrace, answers: Iterable[Row]) -> None:
+    """Sort the objects of an answer into the fields of a trace, and drop those of an unknown type."""
     kinds = {
         "journal": trace.journal,
         "run": trace.runs,
@@ -73,23 +85,19 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
         "gap": trace.gaps,
         "kept": trace.kept,
     }
-    words = None if compared else last_words(place)
-    trace.deaths = words.deaths if words and place.name == trace.name else ()
     for answer in answers:
         if digests := answer.pop("digests", ""):
             trace.digests.add(answer["first"], digests)
         if answer["type"] == "stored":
             trace.stored.append(typed(ConfigRecord, answer))
         elif answer["type"] == "past":
-            trace.first, trace.problem = (
-                answer["first"] if answer.get("last") else trace.first,
-                answer.get("problem", ""),
-            )
-        elif found := logged(answer):
-            trace.told.append(found)
-        else:
-            kinds.get(answer["type"], []).append(answer)
-    return trace
+            if answer.get("last"):  # otherwise its recent past is empty
+                trace.first = answer["first"]
+            trace.problem = answer.get("problem", "")
+        elif event := logged(answer):
+            trace.told.append(event)
+        elif answer["type"] in kinds:
+            kinds[answer["type"]].append(answer)
 
 
 def _sketch(place: Path) -> Iterator[Row]:
@@ -97,6 +105,8 @@ def _sketch(place: Path) -> Iterator[Row]:
     answers = ask("sketch", place)
     yield next(answers) | ({"shape": shape} if (shape := maybe("shape", place).get("shape")) else {})
     for batch in answers:
+        # A row is (index, term, digest, kind, voters), or (first, last, text, "gap", None). Within a run, the index
+        # minus the row's position stays the same.
         for _, some in groupby(
             enumerate(batch["rows"]), lambda one: (one[1][0] - one[0], one[1][1], one[1][3] == "gap")
         ):
@@ -122,7 +132,7 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     _, worst = read_each(lambda place: traces.append(read_trace(place, traces)), places)
     one_cluster([trace.head for trace in traces], USAGE)
     for trace in (trace for trace in traces if trace.gaps):
-        more = f", and {len(trace.gaps) - 1} more gaps" * (len(trace.gaps) > 1)
+        more = f", and {len(trace.gaps) - 1} more gaps" if len(trace.gaps) > 1 else ""
         warn(f"{trace.head.directory}: {trace.gaps[0]['text']}{more}")
         worst = max(worst, NEGATIVE)
     seen: dict[tuple[int, int], PeerTrace] = {}

@@ -56,22 +56,28 @@ def suspect_shards(disks: Iterable[Outlined]) -> set[int]:
 
 def _is_unbroken(copies: list[tuple[Outlined, Copy]], steps: set[tuple[int, MoveStep]]) -> bool:
     """Whether one group serves the shard, and each earlier holder has handed it to the next one in a completed move."""
-    whole = [(disk, copy) for disk, copy in copies if copy.state in ("serving", "frozen")]
-    held = [(disk.gid, copy) for disk, copy in whole if disk.is_side]
-    if len(held) != 1 or any(step.kind in ("keep", "revoke") for _, step in steps):
+    whole_copies = [(disk, copy) for disk, copy in copies if copy.state in ("serving", "frozen")]
+    holders = [(disk.gid, copy) for disk, copy in whole_copies if disk.is_side]
+    had_cancelled_move = any(step.kind in ("keep", "revoke") for _, step in steps)
+    if len(holders) != 1 or had_cancelled_move:
         return False
-    owner, now = held[0]
-    if now.state != "serving" or any(copy.num > now.num for _, copy in copies):
+    owner, present = holders[0]
+    is_outdated = any(copy.num > present.num for _, copy in copies)
+    if present.state != "serving" or is_outdated:
         return False
-    left = {(gid, step.num) for gid, step in steps if step.kind in ("freeze", "delete")}
-    came = {(gid, step.num) for gid, step in steps if step.kind == "install"}
-    came |= {(disk.gid, copy.brought_by) for disk, copy in whole}
-    chain = sorted(came, key=lambda one: one[1])
-    handed = {(gid, num) for (gid, _), (_, num) in pairwise(chain)}
-    earlier = [num for _, num in left - handed]  # only the holder before the first known install may be left over
-    return (
-        chain[-1] == (owner, now.brought_by)
-        and handed <= left
-        and earlier in ([], [chain[0][1]])
-        and not any(has_jumped(copy.changes, now.changes) for _, copy in whole)
-    )
+    if any(has_jumped(copy.changes, present.changes) for _, copy in whole_copies):
+        return False
+    departures = {(gid, step.num) for gid, step in steps if step.kind in ("freeze", "delete")}
+    arrivals = {(gid, step.num) for gid, step in steps if step.kind == "install"}
+    arrivals |= {(disk.gid, copy.brought_by) for disk, copy in whole_copies}  # their installs may be compacted
+    return _moves_lead_to((owner, present.brought_by), arrivals, departures)
+
+
+def _moves_lead_to(last: tuple[int, int], arrivals: set[tuple[int, int]], departures: set[tuple[int, int]]) -> bool:
+    """Return whether a shard's moves form one chain that ends with the arrival `last`. Each pair is (group, change)."""
+    chain = sorted(arrivals, key=lambda arrival: arrival[1])
+    handovers = {(gid, num) for (gid, _), (_, num) in pairwise(chain)}
+    # Only the departure from the holder before the first known arrival may be left over.
+    left_over = [num for _, num in departures - handovers]
+    _, first_change = chain[0]
+    return chain[-1] == last and handovers <= departures and left_over in ([], [first_change])

@@ -53,7 +53,9 @@ class Evidence:
             self._read_journal(disk)
 
     def _read_journal(self, disk: PeerTrace) -> None:
-        followed, started_ms = None, 0
+        """Collect what one journal says about the lives of other peers."""
+        followed = None
+        started_ms = 0
         for line in disk.journal:
             name, term, peer, time_ms = line["name"], line["term"], line["peer"], int(line["time_ms"])
             if name == "start":
@@ -62,7 +64,7 @@ class Evidence:
                 followed = line["boot"], term
                 # The leader's message may have waited in a socket, but no socket is older than its process.
                 self._led_until[term] = max(self._led_until[term], min(started_ms, time_ms))
-            elif name == "pre-candidate" and followed == (line["boot"], term):
+            elif name == "pre-candidate" and followed == (line["boot"], term):  # a restart says nothing of the leader
                 self._given_up[term] = min(self._given_up.get(term, time_ms), time_ms)
             elif name == UNREACHABLE:
                 self._missed[peer].append(_Missed(time_ms, f"{disk.name} could not reach it"))

@@ -106,34 +106,63 @@ def _after_its_start(trace: PeerTrace) -> PeerTrace:
 def compare(history: GroupHistory, known: Commitment) -> tuple[list[Range], list[MergedRange], DiffSummary]:
     """The ranges, and the log that a majority has, up to its first "short" range."""
     history.traces = {name: _after_its_start(log) for name, log in history.traces.items()}
-    logs, ranges, merged = history.traces, list[Range](), list[MergedRange]()
-    done = DiffSummary(lasts={name: _last(log) for name, log in logs.items()})
-    twins = {_identity(log): name for name, log in reversed(logs.items())}
-    done.copies = [[twins[_identity(log)], name] for name, log in logs.items() if twins[_identity(log)] != name]
-    cuts = {index for log in known.logs for index in (log.first.index, known.through(log) + 1)}
-    for name, log in logs.items():
-        cuts |= {log.base, log.durable + 1, log.head.commit + 1, done.lasts[name] + 1}
-        cuts.update(index for gap in log.gaps for index in (gap["index"], gap["last"] + 1))
-        cuts.update(told.index for told in log.told if isinstance(told, Members))
+    logs = history.traces
+    lasts = {name: _last(log) for name, log in logs.items()}
+    summary = DiffSummary(lasts=lasts, copies=_copies(logs))
+    ranges: list[Range] = []
+    merged: list[MergedRange] = []
     voters = min(logs.values(), key=lambda log: log.base).head.voters
-    for first, last, sides in history.table(cuts):
-        found = _range(first, last, sides, logs, done.lasts)
-        if not 0 < first <= max(done.lasts.values()) or not (ranges or found.terms or found.fatal):
+    for first, last, sides in history.table(_cuts(logs, lasts, known)):
+        line = _range(first, last, sides, logs, lasts)
+        is_within_logs = 0 < first <= max(lasts.values())
+        table_has_begun = ranges or line.terms or line.fatal  # it omits a beginning that all have compacted
+        if not (is_within_logs and table_has_begun):
             continue
-        _add(ranges, found)
-        done.entries += (last - first + 1) * bool(sides)
+        _add(ranges, line)
+        if sides:
+            summary.entries += last - first + 1
         if not merged or merged[-1].state != "short":
-            options = [_of_side(side, voters, logs, known) for side in sides]
-            nothing = MergedRange(first, last, 0, "short", [], len(voters)), voters
-            best, voters = max(options, key=lambda one: (_RANKS[one[0].state], len(one[0].by)), default=nothing)
-            compacted = [name for name, log in logs.items() if log.base >= first]
-            if best.state == "short" and (compacted or not (sides or found.state == "gap")):
-                best.state = "compacted"
-                best.by, best.committed = (best.by, best.committed) if sides else (compacted, "yes")
-            _add(merged, replace(best, last=first) if best.state == "short" else best)
-    done.fatal = any(found.fatal for found in ranges)
-    done.first_difference = next((found for found in ranges if found.state not in ("agree", "compacted")), None)
-    return ranges, merged, done
+            merged_line, voters = _merged_range(line, sides, voters, logs, known)
+            _add(merged, merged_line)
+    summary.fatal = any(line.fatal for line in ranges)
+    summary.first_difference = next((line for line in ranges if line.state not in ("agree", "compacted")), None)
+    return ranges, merged, summary
+
+
+def _copies(logs: Mapping[str, PeerTrace]) -> list[list[str]]:
+    """Pair the first directory of each disk with each further copy of it."""
+    firsts = {_identity(log): name for name, log in reversed(logs.items())}
+    return [[firsts[_identity(log)], name] for name, log in logs.items() if firsts[_identity(log)] != name]
+
+
+def _cuts(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], known: Commitment) -> set[int]:
+    """Return the indexes at which the result may change, so that a range can be judged by its first index."""
+    cuts = {index for shape in known.logs for index in (shape.first.index, known.through(shape) + 1)}
+    for name, log in logs.items():
+        cuts |= {log.base, log.durable + 1, log.head.commit + 1, lasts[name] + 1}
+        cuts.update(index for gap in log.gaps for index in (gap["index"], gap["last"] + 1))
+        cuts.update(entry.index for entry in log.told if isinstance(entry, Members))
+    return cuts
+
+
+def _merged_range(
+    line: Range, sides: Sequence[Run], voters: list[list[int]], logs: Mapping[str, PeerTrace], known: Commitment
+) -> tuple[MergedRange, list[list[int]]]:
+    """Choose the best supported side of a range for the merged log. Also return the voters from there on."""
+    options = [_of_side(side, voters, logs, known) for side in sides]
+    nothing = MergedRange(line.first, line.last, 0, "short", [], len(voters)), voters
+    best, voters = max(options, key=lambda option: (_RANKS[option[0].state], len(option[0].by)), default=nothing)
+    if best.state != "short":
+        return best, voters
+    compacted_by = [name for name, log in logs.items() if log.base >= line.first]
+    if not compacted_by and (sides or line.state == "gap"):
+        return replace(best, last=line.first), voters
+    # Only committed entries are compacted, so the merged log goes on although no majority shows them.
+    best.state = "compacted"
+    if not sides:
+        best.by = compacted_by
+        best.committed = "yes"
+    return best, voters
 
 
 def _identity(log: PeerTrace) -> tuple[int, int]:
@@ -149,30 +178,52 @@ def _last(log: PeerTrace) -> int:
 def _range(
     first: int, last: int, sides: Sequence[Run], logs: Mapping[str, PeerTrace], lasts: Mapping[str, int]
 ) -> Range:
+    """Compare the logs in one range. `sides` are the different entries that they have there."""
     versions: dict[str, Version] = {name: (run.term, run) for name in logs for run in sides if name in run.names}
+    lacking = {name: log for name, log in logs.items() if name not in versions}
+    missing, compacted, gaps = _why_lacking(first, lacking, lasts)
+    for name in compacted:
+        if first == logs[name].base:  # the entry is gone, but its term can still conflict
+            versions[name] = logs[name].head.base.term, None
+
+    terms = {name: term for name, (term, _) in versions.items()}
+    line = Range(first, last, "agree", terms, [*missing, *gaps], compacted, [])
+    broken_rule = ""
+    if len(sides) > 1 or len(set(terms.values())) > 1:
+        line.state = "conflict"
+        line.diverged = _diverged(versions)
+        line.committed = [name for name, log in logs.items() if log.durable >= first]
+        broken_rule = _broken_rule(versions, {name: _committed_by(logs[name], first) for name in line.committed})
+    elif gaps:
+        line.state = "gap"
+    elif not sides:
+        line.state = "compacted"
+    elif missing:
+        line.state = "missing"
+
+    line.why = "; ".join(filter(None, [broken_rule, *gaps.values()]))
+    if not line.why and any(logs[name].durable >= first for name in missing):
+        line.why = "a peer has committed it and does not have it"
+    line.fatal = bool(line.why)
+    return line
+
+
+def _why_lacking(
+    index: int, logs: Mapping[str, PeerTrace], lasts: Mapping[str, int]
+) -> tuple[list[str], list[str], dict[str, str]]:
+    """Sort logs that lack an entry into those that end before it, have compacted it, or have a gap (with its text)."""
     missing, compacted, gaps = [], [], {}
-    for name, log in [one for one in logs.items() if one[0] not in versions]:
-        if damage := next((gap["text"] for gap in log.gaps if gap["index"] <= first <= gap["last"]), ""):
+    for name, log in logs.items():
+        has_later_entries = index < lasts[name]
+        if damage := next((gap["text"] for gap in log.gaps if gap["index"] <= index <= gap["last"]), ""):
             gaps[name] = f"in the log of {name}, {damage}"
-        elif first <= log.base or (first < lasts[name] and log.head.running):
+        elif index <= log.base or (has_later_entries and log.head.running):
             compacted.append(name)  # a running peer may have compacted more since its base was read
-            versions |= {name: (log.head.base.term, None)} if first == log.base else {}
-        elif first < lasts[name]:
+        elif has_later_entries:
             gaps[name] = f"the log of {name} has a hole here"
         else:
             missing.append(name)
-    state = "gap" if gaps else "compacted" if not sides else "missing" if missing else "agree"
-    terms = {name: term for name, (term, _) in versions.items()}
-    found = Range(first, last, state, terms, [*missing, *gaps], compacted, [])
-    if len(sides) > 1 or len({*terms.values()}) > 1:
-        found.state, found.diverged = "conflict", _diverged(versions)
-        found.committed = [name for name, log in logs.items() if log.durable >= first]
-        found.why = _broken_rule(versions, {name: _committed_by(logs[name], first) for name in found.committed})
-    found.why = "; ".join(filter(None, [found.why, *gaps.values()]))
-    if any(logs[name].durable >= first for name in missing):
-        found.why = found.why or "a peer has committed it and does not have it"
-    found.fatal = bool(found.why)
-    return found
+    return missing, compacted, gaps
 
 
 def _committed_by(log: PeerTrace, index: int) -> float:
@@ -213,11 +264,13 @@ def _of_side(
     side: Run, voters: list[list[int]], logs: Mapping[str, PeerTrace], known: Commitment
 ) -> tuple[MergedRange, list[list[int]]]:
     """What the peers with these entries are to the voters before them, and the voters from there on."""
-    told = logs[side.names[0]].told
-    voters = next((one.voters for one in told if isinstance(one, Members) and one.index == side.first), voters)
+    # A membership counts from its own entry on.
+    memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, Members))
+    voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)
     peers = {_identity(logs[name]): name for name in side.names}  # copies of one disk are one peer
-    by = [name for identity, name in peers.items() if list(identity) in voters]
-    sure = [name for name in peers.values() if logs[name].durable >= side.first]
-    state = "committed" if sure else "quorum" if len(by) > len(voters) // 2 else "short"
-    committed = "yes" if sure else known.of((side.term, side.first))
-    return MergedRange(side.first, side.last, side.term, state, sure or by, len(voters), committed), voters
+    if committed_by := [name for name in peers.values() if logs[name].durable >= side.first]:
+        return MergedRange(side.first, side.last, side.term, "committed", committed_by, len(voters), "yes"), voters
+    voting = [name for identity, name in peers.items() if list(identity) in voters]
+    state = "quorum" if len(voting) > len(voters) // 2 else "short"
+    committed = known.of((side.term, side.first))
+    return MergedRange(side.first, side.last, side.term, state, voting, len(voters), committed), voters

@@ -67,11 +67,14 @@ def _runs(journal: Sequence[Row]) -> list[list[Row]]:
 
 
 def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
+    """Yield the events of one start, each with what the lines around it add."""
     elections = election_reasons(run, trace.head.peer)
-    is_candidate, resumed_ms = False, -AT_ONCE_MS
+    is_candidate = False
+    resumed_ms = -AT_ONCE_MS
     superseded = [line for line in run if numbers_in(line["name"], CAUGHT_UP)][:-1]
     for number, line in enumerate(run):
-        name, before = line["name"], run[max(number - 2, 0) : number]
+        name = line["name"]
+        before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
         if _belongs_to_another_event(name) or line in superseded:
             continue
         event = _line_event(trace, line)
@@ -82,11 +85,10 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
             event = _snapshot(event, before)
         elif name in ("candidate", "leader"):
             event = _explained(event, elections.get((line["boot"], line["term"]), Reason()))
-        elif name == "follow" and line["peer"] is None:
+        elif name == "follow" and line["peer"] is None:  # it has become a follower, and knows no leader
             words = "stops asking for votes" if is_candidate else "steps down"
-            reason = step_down_reason(
-                before[-1] if before else None, was_paused=event.time_ms <= resumed_ms + AT_ONCE_MS
-            )
+            has_just_resumed = event.time_ms <= resumed_ms + AT_ONCE_MS
+            reason = step_down_reason(before[-1] if before else None, was_paused=has_just_resumed)
             event = _explained(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
         elif event.kind == "pause":
             resumed_ms = line["time_ms"]

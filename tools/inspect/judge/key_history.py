@@ -38,6 +38,8 @@ _PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""
 _ON_KEYS = ("put", "delete", "transact", "expire")
 _HANDOVERS = ("freeze", "install", "keep", "revoke")
+_NO_OUTCOME, _FROM_SESSION, _REPLAYED = range(3)
+"""How well the outcome of an operation is known."""
 
 
 def key_history(path: Path, question: Question, progress: Progress = unwatched) -> KeyHistory:
@@ -83,13 +85,15 @@ def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
 def _of_cluster(
     path: Path, places: Sequence[Path], limits: list[str], question: Question, progress: Progress
 ) -> KeyHistory:
+    """Ask each group for the key, join the answers, and add what the controllers and the list of writes say."""
     if question.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", UNREACHABLE)
     errors: list[Unreadable] = []
     heads = dict(read_each(lambda place: (place, heading_of(place)), places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
     gids = sorted({head.gid for head in heads.values()})
-    histories = [_history_of(gid, heads) for gid in [gid for gid in gids if gid] or gids]
+    shard_gids = [gid for gid in gids if gid]
+    histories = [_history_of(gid, heads) for gid in shard_gids or gids]
     groups: dict[int, KeyHistory] = {}
     for number, history in enumerate(histories):
         of_group = part_of(progress, number, 2 * len(histories))  # the second half is for the runs
@@ -97,26 +101,44 @@ def _of_cluster(
             groups[history.gid] = _joined(history, heads, answers)
     if not groups:
         raise errors[0] if errors else Unreadable(path, "it has no directory of a peer", UNREACHABLE)
-    had = {gid: found for gid, found in groups.items() if found.operations or _latest(found)["state"] != "absent"}
-    owner = max((had or groups).values(), key=_claim)
-    limits += [error.message for error in errors]
-    limits += [limit for found in had.values() for limit in found.limits]
-    operations = list(_expiring_once(row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))))
-    _place_live_copies(operations)
-    damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
-    answer = KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged)
-    answer.is_borrowed = any(one.is_borrowed for one in had.values())
-    if 0 not in groups:
-        known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
-        answer.limits += _groups_lacking(known, groups, owner.head["shard"])
-        answer.limits += _name_recoveries(known, operations, owner.head["shard"])
+
+    holders = {gid: group for gid, group in groups.items() if _has_had_the_shard(group)}
+    owner = max((holders or groups).values(), key=_claim)
+    answer = _across_groups(owner, list(holders.values()), limits, errors)
+    if not shard_gids:  # the key is a record of the controllers, which is in no shard
+        return answer
+
+    known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
+    answer.limits += _groups_lacking(known, groups, owner.head["shard"])
+    answer.limits += _name_recoveries(known, answer.operations, owner.head["shard"])
+
+    # Listing the runs takes another replay, so it is done only if a mass write may have touched the key.
+    # Damage may hide a batch, and the other side of a fork may have compacted a write. The list's limits name both.
+    is_forked = any(any(history.diverged()) for history in histories if history.gid in holders)
+    if errors or answer.damaged or is_forked or _may_be_in_a_mass_write(answer.operations, histories):
+        answer.writes = runs_of_peers(heads, known, question.shards, key=question.key, progress=part_of(progress, 1, 2))
+    else:
         answer.writes = RunList()
-        # Damage may hide a batch, and the other side of a fork may have compacted a write. The list's limits name both.
-        is_forked = any(any(history.diverged()) for history in histories if history.gid in had)
-        if errors or damaged or is_forked or _may_be_in_a_mass_write(operations, histories):
-            of_runs = part_of(progress, 1, 2)
-            answer.writes = runs_of_peers(heads, known, question.shards, key=question.key, progress=of_runs)
     return answer
+
+
+def _has_had_the_shard(answer: KeyHistory) -> bool:
+    return bool(answer.operations) or _latest(answer)["state"] != "absent"
+
+
+def _across_groups(
+    owner: KeyHistory, holders: Sequence[KeyHistory], limits: Sequence[str], errors: Sequence[Unreadable]
+) -> KeyHistory:
+    """Join the histories of the groups that have had the shard. The key's present state is that of `owner`."""
+    all_limits = [*limits, *(error.message for error in errors)]
+    for group in holders:
+        all_limits += group.limits
+    placed = merge(*map(_in_order, holders), key=itemgetter(0))
+    operations = list(_expiring_once(row for _, row in placed))
+    _place_live_copies(operations)
+    damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(group.damaged for group in holders)
+    borrowed = any(group.is_borrowed for group in holders)
+    return KeyHistory(owner.head, operations, owner.present, owner.now, all_limits, damaged, is_borrowed=borrowed)
 
 
 def _may_be_in_a_mass_write(operations: Sequence[Row], groups: Iterable[GroupHistory]) -> bool:
@@ -133,15 +155,20 @@ def _is_delete_or_batch(operation: Row) -> bool:
 
 
 def _place_live_copies(operations: list[Row]) -> None:
-    """A live copy runs while the old group still writes. So it goes before the writes with a later time, but never before the
-    one whose version it carries."""
-    for at, copy in [(at, row) for at, row in enumerate(operations) if row["command"] == "livechunk"]:
-        carried, to = (copy["outcome"] or {}).get("version_after"), at
-        while to and (row := operations[to - 1])["command"] in _ON_KEYS and row["time_ms"] > copy["time_ms"]:
-            if carried is not None and carried == (row["outcome"] or {}).get("version_after"):
-                break
-            to -= 1
-        operations.insert(to, operations.pop(at))
+    """Move each live copy before the writes with a later time. Such a copy runs while the old group still writes."""
+    copies = [(position, row) for position, row in enumerate(operations) if row["command"] == "livechunk"]
+    for position, copy in copies:
+        carried = _version_after(copy)
+        target = position
+        while target and (row := operations[target - 1])["command"] in _ON_KEYS and row["time_ms"] > copy["time_ms"]:
+            if carried is not None and carried == _version_after(row):
+                break  # it carries this write, so it came later, whatever the clocks say
+            target -= 1
+        operations.insert(target, operations.pop(position))
+
+
+def _version_after(operation: Row) -> int | None:
+    return (operation["outcome"] or {}).get("version_after")
 
 
 def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
@@ -150,9 +177,9 @@ def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
     for row in operations:
         if not (expired and row["command"] == "expire"):
             yield row
-        if "num" not in row:
-            wrote = _certainty(row) < 2 or bool(row["outcome"]["version_after"])
-            expired = row["committed"] if row["command"] == "expire" else expired and not wrote
+        if "num" not in row:  # no step of a move
+            may_have_written = _certainty(row) < _REPLAYED or bool(row["outcome"]["version_after"])
+            expired = row["committed"] if row["command"] == "expire" else expired and not may_have_written
 
 
 def _latest(found: KeyHistory) -> Row:
@@ -183,7 +210,7 @@ def _answers(
     answers: dict[Path, KeyHistory] = {}
     logs_agree = cache(lambda: bool(agreeing_logs(history.places)) and not history.conflicts)
     for label, place in history.places.items():
-        name = label if label != place.name and place.is_dir() else ""
+        name = label if label != place.name and place.is_dir() else ""  # only copies with one name need a label
         twin = _twin(history, place, heads[place], answers) if answers and logs_agree() else None
         try:
             answer = peer_history(AtHand(place, history), question, name, twin, unwatched if answers else progress)
@@ -191,8 +218,8 @@ def _answers(
             errors.append(error)
             continue
         answers[place] = answer
-        if len(answers) == 1 and not answer.operations and _latest(answer)["state"] == "absent":
-            break  # the group has never had the shard
+        if len(answers) == 1 and not _has_had_the_shard(answer):
+            break  # the first answer is that of the most up-to-date log
     return answers
 
 
@@ -222,13 +249,7 @@ def _joined(
     # peers go on, so by what is stored now, the last one read would be the only current one.
     stored = max(max(heads[place].applied.index, answer.head["first"] - 1) for place, answer in by_place.items())
     operations = history.join((row for answer in answers for row in answer.operations), _identity, _certainty)
-    whole = any(not answer.limits and answer.head["last"] >= stored for answer in answers)
-    # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
-    current = [one for one in answers if one.head["last"] >= stored] or answers
-    common = min(one.head["last"] for one in current)  # later writes say nothing of how far back a peer reaches
-    fullest = max(current, key=lambda one: (sum(row["index"] <= common for row in one.operations), -one.unknown))
-    lacking = (one for one in answers if one.damaged or (one is fullest and not whole))
-    limits = [f"{one.head['peer']}: {limit}" for one in lacking for limit in one.limits]
+    limits = _limits_of_group(answers, stored)
     disputes = [
         f"{one} and {other} have committed different things at index {index}: see `shardkv inspect DIR`"
         for index, one, other in (history.conflicts if operations else ())
@@ -240,6 +261,26 @@ def _joined(
     return KeyHistory(best.head, operations, best.present, best.now, limits + disputes, damaged, is_borrowed=borrowed)
 
 
+def _limits_of_group(answers: Sequence[KeyHistory], stored: int) -> list[str]:
+    """Return the peers' limits that matter for their group. A peer is current if its log reaches the index `stored`."""
+    current = [answer for answer in answers if answer.head["last"] >= stored]
+    one_lacks_nothing = any(not answer.limits for answer in current)
+    # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
+    candidates = current or answers
+    common = min(answer.head["last"] for answer in candidates)
+
+    def reach(answer: KeyHistory) -> tuple[int, int]:
+        # Later writes say nothing of how far back a peer reaches.
+        return sum(row["index"] <= common for row in answer.operations), -answer.unknown
+
+    fullest = max(candidates, key=reach)
+    limits = []
+    for answer in answers:
+        if answer.damaged or (answer is fullest and not one_lacks_nothing):
+            limits += [f"{answer.head['peer']}: {limit}" for limit in answer.limits]
+    return limits
+
+
 def _identity(row: Row) -> tuple[int, ...]:
     """Also its place. An expiry shares its number with the operation that has found it, and comes first, except at an
     install."""
@@ -248,7 +289,9 @@ def _identity(row: Row) -> tuple[int, ...]:
 
 
 def _certainty(row: Row) -> int:
-    return 0 if row["outcome"] is None else 1 if row["outcome"]["told_by"] == "session" else 2
+    if row["outcome"] is None:
+        return _NO_OUTCOME
+    return _FROM_SESSION if row["outcome"]["told_by"] == "session" else _REPLAYED
 
 
 def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:

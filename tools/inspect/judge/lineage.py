@@ -50,17 +50,25 @@ class Line:
             self.first = ledger.point(earlier[0], 0)
 
     def _earlier(self, others: Sequence[Stretch]) -> tuple[Stretch, int] | None:
-        """A stretch that leads to the first point. Across a jump of the count, only the hash tells."""
+        """Find a stretch that leads to the first point, and the step at which it gets there."""
         first, ledger = self.first, self.ledger
-        unused = [one for one in others if all(one is not part for part, _ in self.parts)]
-        for one in sorted(unused, key=lambda one: ledger.point(one, 0).changes):
-            if (point := ledger.last_with(one, first.hash, first.changes, first.changes)) and point.step:
-                return one, point.step
+        used = {part for part, _ in self.parts}
+        unused = [stretch for stretch in others if stretch not in used]
+        for stretch in sorted(unused, key=lambda stretch: ledger.point(stretch, 0).changes):
+            point = ledger.last_with(stretch, first.hash, first.changes, first.changes)
+            if point and point.step:  # one that only begins there leads no further back
+                return stretch, point.step
         if not self.begins_with_a_jump:
             return None
-        found = [(point, one) for one in unused if (point := ledger.last_with(one, first.hash, 0, first.changes - 1))]
-        best = max(found, key=lambda one: (one[0].changes, one[0].step), default=None)
-        return best and (best[1], best[0].step)
+        # Across a jump of the count, only the hash tells.
+        matches = []
+        for stretch in unused:
+            if point := ledger.last_with(stretch, first.hash, 0, first.changes - 1):
+                matches.append((point, stretch))
+        if not matches:
+            return None
+        latest, stretch = max(matches, key=lambda match: (match[0].changes, match[0].step))
+        return stretch, latest.step
 
     @property
     def begins_with_a_jump(self) -> bool:
@@ -197,20 +205,26 @@ class Branch:
         return True
 
     def _part_by_counts(self) -> None:
+        """Narrow the parting down by the counts of changes, if neither a shared point nor a log shows it."""
         stretch, first = self.stretch, self.line.first
         if self.last.changes > first.changes:  # the line would have its later points
             point = self._ledger.last_until(stretch, changes=first.changes)
             self.cut = -1 if point is None else point.step
-        kept = first_count(stretch.end.brought_by)
-        if stretch.end.how == "revoked" or (self.last.changes < kept and continues(kept, first.changes)):
-            self._after = (
-                self.first.at if stretch.installed else self._ledger.served_from(stretch, stretch.end.brought_by)
-            )
-            self.cut = 0 if stretch.installed else -1
+        count_if_cancelled = first_count(stretch.end.brought_by)
+        move_was_cancelled = self.last.changes < count_if_cancelled and continues(count_if_cancelled, first.changes)
+        if stretch.end.how == "revoked" or move_was_cancelled:
+            # The line went on without this move, so all that was written here since the install is off it.
+            if stretch.installed:
+                self._after = self.first.at
+                self.cut = 0
+            else:
+                self._after = self._ledger.served_from(stretch, stretch.end.brought_by)
+                self.cut = -1
         if self.jumped:
             self._line_after = self._ledger.served_from(self.line.parts[0][0], self._jump)
-            is_next = self.line.begins_with_a_jump and continues(first_count(self._jump), first.changes)
-            if is_next and self._origin is not None and self._origin.last is None:
+            line_begins_at_our_jump = self.line.begins_with_a_jump and continues(first_count(self._jump), first.changes)
+            may_be_from_backup = self._origin is not None and self._origin.last is None
+            if line_begins_at_our_jump and may_be_from_backup:
                 self.cut = min(self.cut, self._last_step_like_the_backup())
 
     def _last_step_like_the_backup(self) -> int:
@@ -277,42 +291,56 @@ class Branch:
         return ours.version >= (removed if theirs.value is None else theirs.version)
 
     def _is_lost(self, key: bytes) -> bool | None:
-        """For a stretch whose state at the parting is not known. None if nothing proves it either way."""
-        ours, theirs, hints = self.cell(key), self.line.cell(key, self._place), self._hints(key)
-        if ours.step > max(self.cut, 0) or self._is_proved(key):
+        """Decide whether a key is lost, if the state at the parting is not known. None if nothing proves it either way."""
+        ours = self.cell(key)
+        theirs = self.line.cell(key, self._place)
+        hints = self._hints(key)
+        written_off_the_line = ours.step > max(self.cut, 0)
+        if written_off_the_line or self._is_proved(key):
             return True
-        if hints == [] and not ours.step:
+        if hints == [] and not ours.step:  # all entries since the parting are left, and none names the key
             return False
         if ours.same(theirs) and (ours.value is None or bool(ours.expires_ms) == bool(theirs.expires_ms)):
-            return None if hints and not self._is_untouched(key) and self.line.now(key).value is not None else False
-        oldest = theirs.version if self._is_untouched(key) else 1
-        if ours.value is None and (oldest > self.last.removed or has_expired(theirs, self.stretch)):
-            return False  # nobody has deleted it here
+            # Equal states prove nothing if each side may have got there by a write of its own.
+            both_may_have_written = hints and not self._is_untouched(key)
+            return None if both_may_have_written and self.line.now(key).value is not None else False
+        return self._is_difference_a_loss(key, ours, theirs, hints)
+
+    def _is_difference_a_loss(self, key: bytes, ours: Cell, theirs: Cell, hints: list[Hint] | None) -> bool | None:
+        """Decide whether a key differs from the line because of a write here. None if nothing proves it either way."""
+        line_left_it_alone = self._is_untouched(key)
+        lowest_version = theirs.version if line_left_it_alone else 1
+        if ours.value is None and (lowest_version > self.last.removed or has_expired(theirs, self.stretch)):
+            return False  # nobody has deleted it here: no removal has a number that high, or it has only expired
         if not ours.same(theirs) and self.line.has_had(key, ours):
             return False
-        if _has_put(hints or (), ours) or (self._after == 0 and ours.value is not None):
+        line_got_no_entry = self._after == 0  # the shard was recovered empty
+        if _has_put(hints or (), ours) or (line_got_no_entry and ours.value is not None):
             return True
+        if not line_left_it_alone:  # the difference may be the line's own write
+            return None
         differs_in_time = ours.value is not None and theirs.value is not None  # an older version, or another expiry
-        return (
-            True
-            if self._is_untouched(key) and (hints or (self.is_off and self.jumped and not differs_in_time))
-            else None
-        )
+        if hints or (self.is_off and self.jumped and not differs_in_time):
+            return True
+        return None
 
     def _since(self, key: bytes) -> Since:
+        """Decide whether the line has written a lost key since the parting."""
         after = self.line.written_after(key, self._place)
         if after != "no":
             return after
-        ours, theirs = self.lost_cell(key), self.line.cell(key, self._place)
-        if self._is_untouched(key):
-            if self.line.spared_after(key, self._place) or (theirs.value is None and self._line_hints(key)):
-                return "unknown"  # without the loss, that delete would have removed it
-            # A backup that is newer than this write may have had it, and a later one that has undone it.
-            return "unknown" if self._origin and ours.time_ms and ours.time_ms < self._origin.backup_ms else "no"
-        newer = theirs.value is not None and theirs.version >= ours.version > 0 and ours.value is not None
-        return (
-            "yes" if (newer and not theirs.same(ours)) or _has_put(self._line_hints(key) or (), theirs) else "unknown"
-        )
+        ours = self.lost_cell(key)
+        theirs = self.line.cell(key, self._place)
+        if not self._is_untouched(key):
+            # Between the parting and `_place`, only the version or a hint can prove a write.
+            both_exist = theirs.value is not None and ours.value is not None
+            theirs_is_newer = both_exist and theirs.version >= ours.version > 0 and not theirs.same(ours)
+            return "yes" if theirs_is_newer or _has_put(self._line_hints(key) or (), theirs) else "unknown"
+        if self.line.spared_after(key, self._place) or (theirs.value is None and self._line_hints(key)):
+            return "unknown"  # a delete may have found no key; without the loss, it would have removed it
+        if self._origin and ours.time_ms and ours.time_ms < self._origin.backup_ms:
+            return "unknown"  # the backup may have had this write, and a later one that has undone it
+        return "no"
 
     def _line_hints(self, key: bytes) -> list[Hint] | None:
         """As `_hints`, on the line."""
@@ -328,15 +356,19 @@ class Branch:
             return True
         if self._place != (0, 0) and line.written_after(key, (0, 0)) != "no":
             return False
+
+        # What remains is the time between the parting and the line's first point, of which no state is left.
         theirs = line.cell(key, (0, 0))
-        if self._line_hints(key) == [] or (theirs.value is None and first.removed == 0):
+        never_existed = theirs.value is None and first.removed == 0
+        if self._line_hints(key) == [] or never_existed:
             return True
         # Only the jump right after this stretch counts: the key may have been written between two of them.
-        is_next = self.jumped and continues(first_count(self._jump), first.changes)
+        follows_our_jump = self.jumped and continues(first_count(self._jump), first.changes)
         if theirs.value is None:
-            return is_next and line.is_jump(first.removed)
+            return follows_our_jump and line.is_jump(first.removed)  # nothing was removed since the jump
         if self._after is not None and self.cut >= 0:
-            before = self._ledger.cell(self.stretch, key, self.cut)
-            return before.same(theirs) and bool(before.expires_ms) == bool(theirs.expires_ms)
+            at_parting = self._ledger.cell(self.stretch, key, self.cut)
+            return at_parting.same(theirs) and bool(at_parting.expires_ms) == bool(theirs.expires_ms)
+        # A write after a recovery would have got a version above the floor.
         below_the_floor = self._origin is not None and self.jumped and theirs.version <= self.last.changes
-        return below_the_floor or (is_next and line.begins_with_a_jump)
+        return below_the_floor or (follows_our_jump and line.begins_with_a_jump)

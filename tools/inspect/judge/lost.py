@@ -100,37 +100,52 @@ def _side_of(group: Group) -> tuple[Log | None, bool]:
     usable = [log for log in group.later if log.facts.shards is not None]
     voters = [log for log in usable if log.shape.counts and not group.learns(log.shape.peer)]
     majority = group.size - max(group.spare, 0)
-    agreed = [log for log in voters if sum(contradict(log, other) for other in voters) < majority]
-    logs = sorted(agreed or usable, key=lambda log: log.shape.last)
-    side = logs[:majority][-1] if logs else None
-    return side, side is not None and sum(not contradict(side, log) for log in voters) >= majority
+
+    def opponents(log: Log) -> int:
+        return sum(contradict(log, voter) for voter in voters)
+
+    not_outvoted = [log for log in voters if opponents(log) < majority]
+    candidates = sorted(not_outvoted or usable, key=lambda log: log.shape.last)
+    if not candidates:
+        return None, False
+    side = candidates[:majority][-1]  # the least log that is as up to date as a majority, or else the newest
+    return side, len(voters) - opponents(side) >= majority
 
 
 class _Search:
+    """One search for lost writes. Creating it surveys the disks and chooses the cluster's sides, and `run` compares."""
+
     def __init__(self, scope: Scope) -> None:
-        self.ledger, self.limits = Ledger(), list[str]()
+        self.ledger = Ledger()
+        self.limits: list[str] = []
         disks = survey([*scope.places, *scope.aside])
         if all(disk.owner is None for disk in disks):
             verdict = command("shardkv inspect verdict", scope.given[0])
             fail(f"{scope.given[0]}: no directory of a peer can be read, see `{verdict}`", UNREACHABLE)
-        given = [
+
+        # An old disk that is given by its own path is not `aside`, but still no member.
+        in_use = [
             disk for disk in disks if disk.place not in scope.aside and disk.place.suffix not in (REPLACED, REMOVED)
         ]
-        self.members = sort_out(self._at_home(given, scope), scope)
-        if any(disk.facts and disk.facts.running for disk in given):
-            read_again(given)  # the cluster's side is chosen after all that counts as committed
+        self.members = sort_out(self._at_home(in_use, scope), scope)
+        if any(disk.facts and disk.facts.running for disk in in_use):
+            read_again(in_use)  # the cluster's side is chosen after all that counts as committed
+
         known = in_force(self.members.groups.get(0))
         self.stage = known and known.stage
         self.retired = self.stage.retired if self.stage else frozenset()
+        # `_choose_sides` says what is missing of retired groups.
         gone = (path for path in scope.lost if gid_in(path.name) not in self.retired)
         self.limits += [f"{path} is missing or empty" for path in gone]
+
         self.logs = {log.disk.place: log for log in self._logs(disks)}
         self.sides: dict[int, Disk] = {}
         self.sure: set[int] = set()
+        """The groups whose side a majority confirms."""
         self._choose_sides()
-        self.limits += [
-            unused_text(file) for disk in disks if self._may_miss_cut(disk) for file in cut_files(disk.place)
-        ]
+        for disk in filter(self._may_miss_cut, disks):
+            self.limits += map(unused_text, cut_files(disk.place))
+
         self.outlines: dict[Path, Outline] = {}
         self.past: set[Path] = set()
         """The disks whose history the side of their group continues."""
@@ -147,16 +162,18 @@ class _Search:
     def _at_home(self, disks: Sequence[Disk], scope: Scope) -> list[Disk]:
         """Of several directories of one peer, the first one with the peer's name is in use, however old it is. That is a
         guess if one path has led to both."""
-        homes: dict[object, Disk] = {}
+        homes: dict[object, Disk] = {}  # by cluster, group and peer, whatever the incarnation
         for disk in disks:
-            if disk.owner is not None and disk.place.name == disk.owner.name:
-                home = homes.setdefault(disk.owner[:3], disk)
-                path = next((path for path in scope.given if home.place.is_relative_to(path)), home.place)
-                if home is not disk and home.owner == disk.owner and disk.place.is_relative_to(path):
-                    self.limits.append(
-                        f"{home.place.parent} was taken for the cluster, and not {disk.place.parent}: give the cluster's "
-                        "own directory first"
-                    )
+            if disk.owner is None or disk.place.name != disk.owner.name:
+                continue
+            home = homes.setdefault(disk.owner[:3], disk)
+            given = next((path for path in scope.given if home.place.is_relative_to(path)), home.place)
+            is_copy = home is not disk and home.owner == disk.owner
+            if is_copy and disk.place.is_relative_to(given):  # one path has led to both, so the choice is a guess
+                self.limits.append(
+                    f"{home.place.parent} was taken for the cluster, and not {disk.place.parent}: give the cluster's "
+                    "own directory first"
+                )
         return [disk for disk in disks if disk.owner is None or homes.get(disk.owner[:3], disk) is disk]
 
     def _logs(self, disks: Sequence[Disk]) -> Iterator[Log]:
@@ -168,13 +185,13 @@ class _Search:
             elif disk.owner.cluster != self.members.cluster:
                 self.limits.append(f"{disk.place} is of another cluster, and was not compared")
             elif disk.facts.shape is None:
-                self.limits += [f"{disk.place} has no log, and was not compared"] * (
-                    len(disks) == 1 or disk.owner.gid > 0
-                )
+                if len(disks) == 1 or disk.owner.gid > 0:
+                    self.limits.append(f"{disk.place} has no log, and was not compared")
             elif disk.owner.gid:
                 yield Log(disk, disk.facts, disk.facts.shape)
 
     def _choose_sides(self) -> None:
+        """Fill `sides` and `sure`, and add a limit for each group of which too little is at hand."""
         if self.stage is None:
             self.limits.append("no controller can be read, so it is not known which groups there are")
         expected = {*self.stage.groups, *self.stage.targets} if self.stage else set()
@@ -189,53 +206,60 @@ class _Search:
                     f"no majority of group {gid} is at hand and agrees, so its present state is not known"
                 )
         for gid in sorted(self.retired):
-            group = self.members.groups.get(gid, Group(gid, ()))
-            there = {log.shape.peer for log in group.logs if log.shape.counts}
-            if not group.logs:
-                self.limits.append(f"group {gid} was given up, and none of its members' directories is at hand")
-            for voters in group.electorates:
-                if 2 * len(voters - there) > len(voters):
-                    names = listed(peer_name(gid, peer) for peer in sorted(voters - there))
-                    self.limits.append(f"group {gid} was given up, and may have committed more on {names}: not at hand")
+            self.limits += _limits_of_retired(self.members.groups.get(gid, Group(gid, ())))
 
     def _rollbacks(self, shown: Collection[int]) -> Iterator[str]:
-        """What the verdict knows of losses whose writes may be on no disk at hand. `shown`: groups with lost writes."""
-        for group in (group for gid, group in self.members.groups.items() if gid):
+        """Yield a limit for each group that may have lost writes which are on no disk at hand.
+
+        `shown` are the groups of which lost writes are listed.
+        """
+        for gid, group in self.members.groups.items():
+            if gid == 0:  # controllers store no keys
+                continue
             words = of_these_disks({disk.place: last_words(disk.place) for disk in group.disks}, group.disks)
-            found = [one for one in relapses(group, words) if one.severity != "note"]
-            back = [
-                one for disk in group.disks for one in own_log(disk, words[disk.place]) if one.kind == "rolled-back"
-            ]
+            losses = [finding for finding in relapses(group, words) if finding.severity != "note"]
+            of_peers = []
+            for disk in group.disks:
+                of_peers += [finding for finding in own_log(disk, words[disk.place]) if finding.kind == "rolled-back"]
             if group.gid not in shown:
-                checked = [one for one in cross_check(group) if one.kind != "diverged"]
-                back += [one for one in checked if one.place != group.place]
-                found += [one for one in checked if one.place == group.place]
-            found += back if len({one.place for one in back}) > max(group.spare, 0) else []
-            yield from (f"{one.place}: {one.text}. Give its newer directories, if you have them" for one in found[:1])
+                compared = [finding for finding in cross_check(group) if finding.kind != "diverged"]
+                of_peers += [finding for finding in compared if finding.place != group.place]
+                losses += [finding for finding in compared if finding.place == group.place]
+            # While only a minority went back, another peer still has each committed write.
+            if len({finding.place for finding in of_peers}) > max(group.spare, 0):
+                losses += of_peers
+            if losses:
+                yield f"{losses[0].place}: {losses[0].text}. Give its newer directories, if you have them"
 
     def run(self, progress: Progress) -> LostWrites:
-        """Read the cluster's side last: running peers go on meanwhile."""
+        """Read the disks, and compare them shard by shard."""
+        self._fill_ledger(progress)
+        lost = _Pile(self, "lost")
+        kept = _Pile(self, "kept")
+        unserved = []
+        for shard, stretches in groupby(sorted(self.ledger.stretches, key=_shard), key=_shard):
+            if not self._compare(list(stretches), lost, kept):
+                unserved.append(shard)
+        if unserved:
+            self.limits.append(f"no group at hand serves {named('shard', unserved)}, so nothing there was compared")
+        self.limits += [*lost.doubts(), *self._unreplayed(), *self._rollbacks({write.gid for write in lost})]
+        return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
+
+    def _fill_ledger(self, progress: Progress) -> None:
+        """Outline every disk, and replay the shards for which that does not rule out a loss."""
+        # The cluster's side is read last: running peers go on meanwhile.
         logs = sorted(self.logs.values(), key=lambda log: self._is_side(log.disk))
         shards = next(filter(None, (AtHand(log.disk.place).shards for log in reversed(logs))), None)
         for done, log in enumerate(logs):
             progress(done, 2 * len(logs))
-            if found := outline_of(log.disk, shards):
-                self.outlines[log.disk.place] = found
+            if outline := outline_of(log.disk, shards):
+                self.outlines[log.disk.place] = outline
         self.past = {log.disk.place for log in logs if self._is_past(log)}
         suspect = self._suspect_shards()
         for done, log in enumerate(self._without_twins(logs), len(logs)):
             progress(done, 2 * len(logs))
             if suspect is None or suspect & shards_in(self.outlines[log.disk.place]):
                 self._read(log, shards, suspect)
-        lost, kept = _Pile(self, "lost"), _Pile(self, "kept")
-        unserved = []
-        for shard, group in groupby(sorted(self.ledger.stretches, key=_shard), key=_shard):
-            if not self._compare(list(group), lost, kept):
-                unserved.append(shard)
-        if unserved:
-            self.limits.append(f"no group at hand serves {named('shard', unserved)}, so nothing there was compared")
-        self.limits += [*lost.doubts(), *self._unreplayed(), *self._rollbacks({write.gid for write in lost})]
-        return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
 
     def _is_side(self, disk: Disk) -> bool:
         return any(disk is side for side in self.sides.values())
@@ -245,20 +269,24 @@ class _Search:
         return group is not None and any(disk is one.disk for disk in group.disks)
 
     def _is_past(self, log: Log) -> bool:
-        """Shared entries prove it. A peer that has left or lagged for long shares none. Then its writes can be lost only
-        if members were put back to older disks. The journals of a majority can rule that out. One journal cannot: that member
-        may have been cut off, and never have had the writes."""
+        """Return whether the side of its group provably continues the history of a log."""
         side = self.sides.get(_gid(log.disk))
         if side is None or not {side.place, log.disk.place} <= self.outlines.keys():
             return False
         if side is log.disk:
             return True
-        ours, present = self.outlines[log.disk.place], self.logs[side.place]
+        ours = self.outlines[log.disk.place]
+        present = self.logs[side.place]
         if contradict(log, present):
             return False
+        # A member's uncommitted tail is no loss. That of another disk may have been committed.
         through = min(self._committed(log), ours.last) if self._is_member(log) else ours.last
         if (proved := self._leads_to(log.disk, side, through)) is not None:
             return proved
+
+        # A peer that has left or lagged for long shares no entries. Its writes can be lost only if members were put back
+        # to older disks. The journals of a majority can rule that out. One journal cannot: that member may have been cut
+        # off, and never have had the writes.
         peer, incarnation = log.shape.peer, log.shape.incarnation
         has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
         group = self.members.groups[_gid(side)]
@@ -294,14 +322,14 @@ class _Search:
 
     def _without_twins(self, logs: list[Log]) -> list[Log]:
         """The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all."""
-        kept = [log for log in logs if self._is_side(log.disk) or log.disk.place not in self.outlines]
-        others = (log for log in logs if all(log is not one for one in kept))
+        needed = {log.disk.place: log for log in logs if self._is_side(log.disk) or log.disk.place not in self.outlines}
+        others = [log for log in logs if log.disk.place not in needed]
         for log in sorted(others, key=lambda log: self.outlines[log.disk.place].replays_from):
-            if twin := next((one for one in kept if self._tells_all_of(one, log)), None):
+            if twin := next((other for other in needed.values() if self._tells_all_of(other, log)), None):
                 self.twins.setdefault(twin.disk.place, []).append(log.disk)
             else:
-                kept.append(log)
-        return [log for log in logs if any(log is one for one in kept)]
+                needed[log.disk.place] = log
+        return [log for log in logs if log.disk.place in needed]
 
     def _tells_all_of(self, one: Log, other: Log) -> bool:
         ours, theirs = self.outlines.get(one.disk.place), self.outlines[other.disk.place]
@@ -320,15 +348,18 @@ class _Search:
     def _unreplayed(self) -> Iterator[str]:
         """A limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
         for span in self.ledger.unreplayed:
-            stretches = [one for one in self.ledger.stretches if one.shard == span.shard]
-            if any(
-                (one.gid, one.end.num) == (span.gid, span.num)
-                and one.end.how != "gap"
-                and self.ledger.point(one, LAST).at >= span.last
-                for one in stretches
-            ):
+            stretches = [stretch for stretch in self.ledger.stretches if stretch.shard == span.shard]
+            is_replayed_elsewhere = any(
+                (stretch.gid, stretch.end.num) == (span.gid, span.num)
+                and stretch.end.how != "gap"
+                and self.ledger.point(stretch, LAST).at >= span.last
+                for stretch in stretches
+            )
+            if is_replayed_elsewhere:
                 continue
-            went_back = bool(stretches) and all(one.end.num < span.num for one in stretches if self._is_side(one.disk))
+            # The move has taken the writes along, unless the cluster has undone it or does not know of it.
+            of_cluster = (stretch for stretch in stretches if self._is_side(stretch.disk))
+            went_back = bool(stretches) and all(stretch.end.num < span.num for stretch in of_cluster)
             recovered = any(count > first_count(span.num) for count in self._recoveries(span.shard))
             is_off = span.disk.place not in self.past and span.gid not in self.retired
             if span.revoked or went_back or recovered or is_off:
@@ -370,39 +401,53 @@ class _Search:
         return GroupHistory.of(gid, [log.disk for log in self.logs.values() if _gid(log.disk) == gid]).commitment()
 
     def _compare(self, stretches: list[Stretch], lost: _Pile, kept: _Pile) -> bool:
-        """Those of one shard. False if no group serves it."""
-        held = [one for one in stretches if one.end.how == "held" and self._is_side(one.disk)]
+        """Compare the stretches of one shard, and fill the piles. Return False if that needs an owner, and there is none."""
+        held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_side(stretch.disk)]
         owner = max(held, key=self._claim, default=None)
         if owner is None:
-            return all(one.end.how != "held" and self.ledger.point(one, LAST).hash == "0" * 32 for one in stretches)
-        if owner.end.frozen and any(one.end.brought_by >= owner.end.num and one.committed > 0 for one in stretches):
+            return all(map(self._has_ended_empty, stretches))  # then there was nothing to lose
+        successors = (stretch for stretch in stretches if stretch.end.brought_by >= owner.end.num)
+        if owner.end.frozen and any(stretch.committed > 0 for stretch in successors):
             return False  # it has gone on at a group that is lost, and a recovery may still take it from there
-        line, now = Line(self.ledger, owner, stretches), self.ledger.point(owner, LAST).changes
-        branches = [
-            Branch(line, one, self._origin(one)) for one in stretches if one is not owner and one.committed >= 0
-        ]
-        starts = [*(self.ledger.point(one, 0).changes for one in stretches), *self._recoveries(owner.shard)]
+
+        line = Line(self.ledger, owner, stretches)
+        now = self.ledger.point(owner, LAST).changes
+        others = (stretch for stretch in stretches if stretch is not owner and stretch.committed >= 0)
+        branches = [Branch(line, stretch, self._origin(stretch)) for stretch in others]
+        starts = [*(self.ledger.point(stretch, 0).changes for stretch in stretches), *self._recoveries(owner.shard)]
         for branch in branches:
-            one = branch.stretch
-            is_stale = self._is_side(one.disk) and one.end.how == "held" and not one.end.frozen
-            again = any(has_jumped(branch.last.changes, count) and has_jumped(count, now) for count in starts)
-            is_stranger = not self._is_member(one) and one.disk.place not in self.past
-            doubtful = is_stale or is_stranger or (branch.jumped and not self._was_handed_on(one))
-            lost.add(branch, doubtful=doubtful, again=again)
-            if (branch.is_off or one.gid in self.retired or self._lacks(branch)) and any(
-                self.ledger.keys((one, max(one.committed, branch.cut) + 1, LAST))
-            ):
-                self.limits.append(
-                    f"the log of {one.disk.label} ends with writes that are not known to be committed, and are not "
-                    f"listed: see `{command('shardkv inspect log', one.disk.place)}`"
-                )
-        rivals = [
-            one for one in branches if one.is_off and one.stretch.gid == owner.gid and self._is_member(one.stretch)
-        ]
+            jumped_twice = any(has_jumped(branch.last.changes, count) and has_jumped(count, now) for count in starts)
+            lost.add(branch, doubtful=self._is_doubtful(branch), again=jumped_twice)
+            self._note_undecided_writes(branch)
+
+        # While the owner's group is forked, compare the other way round too.
+        off_the_line = (branch for branch in branches if branch.is_off and branch.stretch.gid == owner.gid)
+        rivals = [branch for branch in off_the_line if self._is_member(branch.stretch)]
         if rivals and owner.committed >= 0:
-            rival = max(rivals, key=lambda one: one.last.changes).stretch
+            rival = max(rivals, key=lambda branch: branch.last.changes).stretch
             kept.add(Branch(Line(self.ledger, rival, stretches), owner), doubtful=False)
         return True
+
+    def _has_ended_empty(self, stretch: Stretch) -> bool:
+        return stretch.end.how != "held" and self.ledger.point(stretch, LAST).hash == "0" * 32
+
+    def _is_doubtful(self, branch: Branch) -> bool:
+        """Return whether anything speaks against taking a branch for the past of the line."""
+        stretch = branch.stretch
+        serves_beside_owner = self._is_side(stretch.disk) and stretch.end.how == "held" and not stretch.end.frozen
+        is_stranger = not self._is_member(stretch) and stretch.disk.place not in self.past
+        return serves_beside_owner or is_stranger or (branch.jumped and not self._was_handed_on(stretch))
+
+    def _note_undecided_writes(self, branch: Branch) -> None:
+        """Add a limit if a branch ends with writes that may have been committed, and that the cluster may lack."""
+        stretch = branch.stretch
+        may_be_lost = branch.is_off or stretch.gid in self.retired or self._lacks(branch)
+        first_undecided = max(stretch.committed, branch.cut) + 1
+        if may_be_lost and any(self.ledger.keys((stretch, first_undecided, LAST))):
+            self.limits.append(
+                f"the log of {stretch.disk.label} ends with writes that are not known to be committed, and are not "
+                f"listed: see `{command('shardkv inspect log', stretch.disk.place)}`"
+            )
 
     def _recoveries(self, shard: int) -> Iterator[int]:
         """The counts of changes that recoveries may have given to a shard."""
@@ -421,15 +466,32 @@ class _Search:
 
     def _origin(self, stretch: Stretch) -> Origin | None:
         """The first recovery of the shard after this stretch, if its group was given up."""
-        repairs = self.stage.repairs if self.stage and stretch.gid in self.retired else ()
-        for _, num, text in (one for one in repairs if one[1] > stretch.end.num and not stretch.end.frozen):
-            if (taken := source_of(text, stretch.shard)) is None:
+        if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
+            return None
+        for _, num, text in self.stage.repairs:
+            if num <= stretch.end.num or (source := source_of(text, stretch.shard)) is None:
                 continue
-            if (last := taken.last) is None or taken.gid != stretch.gid:
-                return Origin(num, 0 if taken.is_empty else None, taken.backup_ms)
-            there = [one for one in self.ledger.stretches if (one.gid, one.shard) == (stretch.gid, stretch.shard)]
-            return Origin(num, last.index, 0, any(self.logs[one.disk.place].shape.last == last for one in there))
+            if source.last is None or source.gid != stretch.gid:  # the copy was not made from this group's log
+                return Origin(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
+            at_hand = any(
+                self.logs[other.disk.place].shape.last == source.last
+                for other in self.ledger.stretches
+                if (other.gid, other.shard) == (stretch.gid, stretch.shard)
+            )
+            return Origin(num, last=source.last.index, at_hand=at_hand)
         return None
+
+
+def _limits_of_retired(group: Group) -> Iterator[str]:
+    """Yield limits if a group that was given up may have committed more than its disks at hand show."""
+    at_hand = {log.shape.peer for log in group.logs if log.shape.counts}
+    if not group.logs:
+        yield f"group {group.gid} was given up, and none of its members' directories is at hand"
+    for voters in group.electorates:
+        absent = voters - at_hand
+        if 2 * len(absent) > len(voters):
+            names = listed(peer_name(group.gid, peer) for peer in sorted(absent))
+            yield f"group {group.gid} was given up, and may have committed more on {names}: not at hand"
 
 
 def _gid(disk: Disk) -> int:
@@ -469,23 +531,27 @@ class _Pile(Collection[LostWrite]):
 
     def __iter__(self) -> Iterator[LostWrite]:
         for key, said in self._by_key():
-            sure = [(branch, word) for branch, word in said if word != UNSURE]
-            states: dict[tuple[object, ...], list[tuple[Branch, str]]] = {}
-            for branch, word in sure:
+            yield from self._writes_of(key, said)
+
+    def _writes_of(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> Iterator[LostWrite]:
+        """Yield one write for each different state of a key that is certainly lost."""
+        by_state: dict[tuple[object, ...], list[tuple[Branch, str]]] = {}
+        for branch, word in said:
+            if word != UNSURE:
                 cell = branch.cell(key)
-                states.setdefault((cell.value, cell.expires_ms), []).append((branch, word))
-            found = [(some, self._write(key, some)) for some in states.values()]
-            for some, write in found:
-                if write is None:
-                    continue
-                ours = [branch for branch, _ in some]
-                others = [(branch, its) for more, its in found if more is not some for branch, _ in more]
-                if any(other.cell(key).step and all(one.precedes(other) for one in ours) for other, _ in others):
-                    yield replace(write, written_since="yes")
-                elif write.written_since == "no" and any(its or not other.precedes(ours[0]) for other, its in others):
-                    yield replace(write, written_since="unknown")  # of several states, none is the one to bring back
-                else:
-                    yield write
+                by_state.setdefault((cell.value, cell.expires_ms), []).append((branch, word))
+        writes = {state: self._write(key, holders) for state, holders in by_state.items()}
+        for state, write in writes.items():
+            if write is None:
+                continue
+            ours = [branch for branch, _ in by_state[state]]
+            rivals = [(branch, writes[other]) for other in by_state if other != state for branch, _ in by_state[other]]
+            if any(_has_written_after(key, rival, ours) for rival, _ in rivals):
+                yield replace(write, written_since="yes")  # although the cluster has lost that later write too
+            elif write.written_since == "no" and any(theirs or not rival.precedes(ours[0]) for rival, theirs in rivals):
+                yield replace(write, written_since="unknown")  # of several states, none is the one to bring back
+            else:
+                yield write
 
     def doubts(self) -> Iterator[str]:
         """A limit for each disk with keys that could not be decided."""
@@ -518,34 +584,47 @@ class _Pile(Collection[LostWrite]):
 
     def _after(self, branch: Branch) -> list[Branch]:
         """The branches that continue this one, off the line."""
-        one, end, logs = branch.stretch, branch.last, self._search.logs
+        stretch, end, logs = branch.stretch, branch.last, self._search.logs
 
         def follows(other: Branch) -> bool:
             if point := self._ledger.last_with(other.stretch, end.hash, end.changes, end.changes):
                 return point.step < other.stretch.committed
-            behind_a_gap = other.stretch.gid == one.gid and other.first.changes > end.changes
+            # Without a shared point, a later stretch of the same group follows unless their logs are forked.
+            behind_a_gap = other.stretch.gid == stretch.gid and other.first.changes > end.changes
             behind_a_gap &= continues(end.changes, other.first.changes)  # after a jump, it went on without this one
-            return behind_a_gap and not contradict(logs[one.disk.place], logs[other.stretch.disk.place])
+            return behind_a_gap and not contradict(logs[stretch.disk.place], logs[other.stretch.disk.place])
 
-        if one not in self._later:
-            others = (other for other in self._branches.values() if other.stretch.shard == one.shard and other.is_off)
-            self._later[one] = [other for other in others if other is not branch and follows(other)]
-        return self._later[one]
+        if stretch not in self._later:
+            of_shard = (other for other in self._branches.values() if other.stretch.shard == stretch.shard)
+            self._later[stretch] = [
+                other for other in of_shard if other.is_off and other is not branch and follows(other)
+            ]
+        return self._later[stretch]
 
     def _write(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> LostWrite | None:
         """None if the key is missing on both sides."""
+        # Prefer a branch that knows when the key was written, and so by whom.
         branch = max((branch for branch, _ in said), key=lambda branch: branch.lost_cell(key).time_ms or 0)
-        stretch, cell, now = branch.stretch, branch.lost_cell(key), branch.line.now(key)
+        stretch = branch.stretch
+        cell = branch.lost_cell(key)
+        now = branch.line.now(key)
         if now.value is None and (cell.value is None or has_expired(cell, stretch)):
             return None
         words = {word for _, word in said}
-        since: Since = "yes" if "yes" in words else "no" if "no" in words else "unknown"
-        if since == "no" and branch.line.owner.gid not in self._search.sure:
-            since = "unknown"
+        since: Since = "unknown"
+        if "yes" in words:
+            since = "yes"
+        elif "no" in words and branch.line.owner.gid in self._search.sure:  # else a later write may be on other disks
+            since = "no"
         expires_ms = cell.expires_ms - stretch.end.ahead_ms if cell.expires_ms else None
         peers = tuple(sorted({label for branch, _ in said for label in self._search.holders(branch.stretch)}))
         written = cell.value, expires_ms, cell.author, cell.time_ms, since
         return LostWrite(key, *written, now.value, now.version, stretch.shard, stretch.gid, peers)
+
+
+def _has_written_after(key: bytes, branch: Branch, earlier: Iterable[Branch]) -> bool:
+    """Return whether a branch has written a key after the cluster had given up all the `earlier` ones."""
+    return bool(branch.cell(key).step) and all(other.precedes(branch) for other in earlier)
 
 
 def _equal(key: bytes, branch: Branch, later: Branch) -> bool:

@@ -111,13 +111,14 @@ def _with_entries(journals: Sequence[Event], entries: Sequence[Event]) -> list[E
 def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list[Event]:
     """Say which configuration each controller had when it had caught up, if the entries at hand show that."""
     in_force = [put for put, committed in _config_writes(group) if (put.record, committed) == ("current", "yes")]
+    # A gap may hide a later configuration, so then only the entries that no peer has lost to compaction count.
     whole_from = max((trace.first for trace in group.traces.values()), default=0) if group.gaps(damaged=True) else 0
 
-    def told(event: Event) -> Event:
+    def with_configuration(event: Event) -> Event:
         nums = [put.num for put in in_force if whole_from <= put.index <= (event.index or 0) and put.term <= event.term]
         return replace(event, text=f"{event.text}: configuration {nums[-1]}") if nums else event
 
-    return [told(event) if event.kind == "caught-up" else event for event in journals]
+    return [with_configuration(event) if event.kind == "caught-up" else event for event in journals]
 
 
 def place_crash(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
@@ -138,63 +139,76 @@ ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate",
 def _deposed(group: Sequence[Event]) -> Iterator[Event]:
     """Find the leaders of one group that still ran when a successor was elected, and did not notice it. Unexplained, they
     look like second leaders. `group` has each peer's events in the order of its journal."""
-    own: dict[str, list[Event]] = {}
-    elected: list[tuple[Event, int]] = []
-    for event in (event for event in group if event.boot):
-        own.setdefault(event.peer, []).append(event)
-        elected += [(event, len(own[event.peer]))] * (event.kind == "leader")
-    for (old, after), (new, _) in pairwise(sorted(elected, key=lambda one: one[0].term)):
-        if old.term == new.term or old.peer == new.peer or new.cause == "hand-over":
+    by_peer: dict[str, list[Event]] = {}
+    elections: list[tuple[Event, int]] = []  # each with the position of its peer's next event
+    for event in group:
+        if event.boot:  # the others are not from a journal
+            by_peer.setdefault(event.peer, []).append(event)
+            if event.kind == "leader":
+                elections.append((event, len(by_peer[event.peer])))
+    elections.sort(key=lambda election: election[0].term)
+    for (old, after), (new, _) in pairwise(elections):
+        has_successor = old.term != new.term and old.peer != new.peer
+        if not has_successor or new.cause == "hand-over":  # a leader that hands over knows its successor
             continue
-        cause, why, end = None, "its journal does not say why", None
-        for event in own[old.peer][after:]:
-            if event.term >= new.term or event.kind in ("start", "stop", "crash"):
-                end = event
-                break
-            if event.kind == "pause" and (event.until_ms or 0) >= new.time_ms:
-                cause, why = "paused", "it is paused"
-            elif event.cause == NO_MAJORITY and cause is None:
-                cause, why = "cut-off", "it is cut off from the majority"
-            elif event.kind in ENDS_LEADERSHIP and cause != "cut-off":
-                end = event
-                break
+        cause, end = _time_unaware(by_peer[old.peer][after:], new)
         if end is None or end.time_ms > new.time_ms + AT_ONCE_MS:
-            text, until_ms = (
-                f"has not learned yet that {new.peer} leads term {new.term}: {why}",
-                end.time_ms if end else None,
-            )
             yield Event(
                 new.time_ms,
                 old.peer,
                 old.gid,
                 "deposed",
                 old.term,
-                text,
-                until_ms=until_ms,
+                f"has not learned yet that {new.peer} leads term {new.term}: {_WHY_UNAWARE[cause]}",
+                until_ms=end.time_ms if end else None,
                 cause=cause,
                 is_interval=True,
             )
 
 
+_WHY_UNAWARE = {
+    None: "its journal does not say why",
+    "paused": "it is paused",
+    "cut-off": "it is cut off from the majority",
+}
+
+
+def _time_unaware(since_elected: Iterable[Event], successor: Event) -> tuple[str | None, Event | None]:
+    """Find in a leader's events why it has missed the election of its successor, and the event that ends this."""
+    cause = None
+    for event in since_elected:
+        if event.term >= successor.term or event.kind in ("start", "stop", "crash"):
+            return cause, event
+        if event.kind == "pause" and (event.until_ms or 0) >= successor.time_ms:
+            cause = "paused"
+        elif event.cause == NO_MAJORITY and cause is None:
+            cause = "cut-off"
+        elif event.kind in ENDS_LEADERSHIP and cause != "cut-off":  # one that is cut off campaigns, and learns nothing
+            return cause, event
+    return cause, None
+
+
 def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:
-    """What no entry of a log says of the configurations: the controllers' state has it, or it did not happen."""
-    written = {(one.record, one.num) for one, _ in _config_writes(groups[0])}
+    """Yield what no entry says of the configurations: only the controllers' state has it, or it did not happen."""
+    logged_in_force = {put.num for put, _ in _config_writes(groups[0]) if put.record == "current"}
     for config in configurations(groups):
-        num = config.num
-        said: list[tuple[int, str, str]] = []
-        if config.repair:
-            said.append((config.posted_ms or end_ms, config.repair, f"configuration {num}: {config.note}"))
-        if config.posted_ms and config.source != "log":
-            said.append((config.posted_ms, "config", f"configuration {num} is posted: {_owners(config.shards)}"))
-        if config.cancelled and config.cancelled_ms is None:
-            said.append(
-                (config.in_force_ms or end_ms, "cancel", f"change {num} was cancelled before this: {config.cancelled}")
-            )
-        if config.in_force_ms and ("current", num) not in written:
-            said.append((config.in_force_ms, "in-force", f"configuration {num} is in force"))
-        if not config.finished and config.committed:
-            said.append((max(end_ms, config.posted_ms or 0), "unfinished", f"change {num} is not finished"))
-        yield from (Event(time_ms, _some_leader(groups[0]), 0, kind, 0, text) for time_ms, kind, text in said)
+        for time_ms, kind, text in _unlogged_steps(config, logged_in_force, end_ms):
+            yield Event(time_ms, _some_leader(groups[0]), 0, kind, 0, text)
+
+
+def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: int) -> Iterator[tuple[int, str, str]]:
+    """Yield (time, kind, text) for the steps of a change that `_log` does not show. Undated ones stand at `end_ms`."""
+    num = config.num
+    if config.repair:
+        yield config.posted_ms or end_ms, config.repair, f"configuration {num}: {config.note}"
+    if config.posted_ms and config.source != "log":
+        yield config.posted_ms, "config", f"configuration {num} is posted: {_owners(config.shards)}"
+    if config.cancelled and config.cancelled_ms is None:  # only its entry would date a cancellation
+        yield config.in_force_ms or end_ms, "cancel", f"change {num} was cancelled before this: {config.cancelled}"
+    if config.in_force_ms and num not in logged_in_force:
+        yield config.in_force_ms, "in-force", f"configuration {num} is in force"
+    if not config.finished and config.committed:
+        yield max(end_ms, config.posted_ms or 0), "unfinished", f"change {num} is not finished"
 
 
 def _some_leader(group: GroupHistory) -> str:
@@ -252,25 +266,40 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
 def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
     """The events in the log entries of a group, each once. They belong to the leader that appended the entry."""
     gid = group.gid
-    led = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "leader")}
-    followed = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "follow")}
+    led = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "leader")}
+    followed = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "follow")}
     leaders = followed | led | group.leaders
     promotions = dict(_promotions(group, disks))
     shown: set[tuple[str, str]] = set()
-    before: ConfigRecord | None = None
-    entries = [one for one in group.told if not isinstance(one[0], ConfigRecord)]
-    for told, committed in sorted([*entries, *_config_writes(group)], key=lambda one: one[1] != "yes"):
-        found = _change(told, before) if isinstance(told, ConfigRecord) else _entry(told)
-        before = told if isinstance(told, ConfigRecord) and (told.record, committed) == ("next", "yes") else before
-        if found is None or found in shown or (isinstance(told, Elected) and told.term in led):
+    for entry, committed, (kind, text) in _described_entries(group):
+        is_in_a_journal = isinstance(entry, Elected) and entry.term in led
+        if (kind, text) in shown or is_in_a_journal:
             continue
-        if not isinstance(told, Members):  # the others name their change, term or epoch, which happens only once
-            shown.add(found)
-        leader = leaders.get(told.term)
+        if not isinstance(entry, Members):  # the others name their change, term or epoch, which happens only once
+            shown.add((kind, text))
+        leader = leaders.get(entry.term)
         name = _some_leader(group) if leader is None else peer_name(gid, leader)
-        words = found[1] + ("" if isinstance(told, Elected) else _DOUBTS[committed])
-        order_ms = promotions.get((told.term, told.index), 0)
-        yield Event(told.time_ms, name, gid, found[0], told.term, words, index=told.index, order_ms=order_ms)
+        doubt = "" if isinstance(entry, Elected) else _DOUBTS[committed]  # an election is a fact without a commit
+        order_ms = promotions.get((entry.term, entry.index), 0)
+        yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
+
+
+def _described_entries(group: GroupHistory) -> Iterator[tuple[Logged, Committed, tuple[str, str]]]:
+    """Yield the entries that make an event, each with its kind and text.
+
+    Committed ones come first, so that of a repeated step the one that took effect is shown.
+    """
+    entries = [(entry, committed) for entry, committed in group.told if not isinstance(entry, ConfigRecord)]
+    last_next: ConfigRecord | None = None
+    for entry, committed in sorted([*entries, *_config_writes(group)], key=lambda pair: pair[1] != "yes"):
+        if isinstance(entry, ConfigRecord):
+            description = _change(entry, last_next)
+            if entry.record == "next" and committed == "yes":
+                last_next = entry
+        else:
+            description = _entry(entry)
+        if description is not None:
+            yield entry, committed, description
 
 
 def _promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tuple[tuple[int, int], int]]:
@@ -284,26 +313,31 @@ def _promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tup
                 yield (change.term, change.index), line["time_ms"]
 
 
-def _in_log_order(group: Sequence[PeerTrace], found: Iterable[Event], journals: Sequence[Event]) -> list[Event]:
-    """Place each event after the earlier entries, and after the election of its term. One without a time stands as early as
-    that allows; if no journal has the election, at the first time in its term."""
-    runs = sorted(
-        (run["from_ms"], run["term"]) for trace in group for run in (*trace.kept, *trace.runs) if run["from_ms"]
-    )
-    begins = {term: from_ms for from_ms, term in reversed(runs)}
-    for event in journals:
-        if event.kind == "follow":
-            begins[event.term] = min(begins.get(event.term, event.time_ms), event.time_ms)
+def _in_log_order(group: Sequence[PeerTrace], entries: Iterable[Event], journals: Sequence[Event]) -> list[Event]:
+    """Place each event after the earlier entries, and after the election of its term.
+
+    One without a time stands as early as that allows; if no journal has the election, at the first time in its term.
+    """
+    first_times = _first_times(group, journals)
     elected = _election_times(journals)
-    ordered = sorted(found, key=lambda event: (event.term, event.index))
-    times = accumulate(
-        (
-            max(event.time_ms or event.order_ms, elected.get(event.term, 0)) or begins.get(event.term, 0)
-            for event in ordered
-        ),
-        max,
-    )
+
+    def earliest_ms(event: Event) -> int:
+        return max(event.time_ms or event.order_ms, elected.get(event.term, 0)) or first_times.get(event.term, 0)
+
+    ordered = sorted(entries, key=lambda event: (event.term, event.index))
+    times = accumulate(map(earliest_ms, ordered), max)
     return [replace(event, order_ms=time_ms) for event, time_ms in zip(ordered, times, strict=True)]
+
+
+def _first_times(group: Sequence[PeerTrace], journals: Sequence[Event]) -> dict[int, int]:
+    """Return for each term the first time at which it had an entry or a follower."""
+    runs = (run for trace in group for run in (*trace.kept, *trace.runs))
+    times = [(run["term"], run["from_ms"]) for run in runs if run["from_ms"]]
+    times += [(event.term, event.time_ms) for event in journals if event.kind == "follow"]
+    first_times: dict[int, int] = {}
+    for term, time_ms in times:
+        first_times[term] = min(first_times.get(term, time_ms), time_ms)
+    return first_times
 
 
 def _election_times(journals: Sequence[Event]) -> dict[int, int]:
@@ -331,7 +365,8 @@ def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committe
             key = put.record, put.num if put.record == "past" else 0
             if put.version is None or put.version > named_so_far.get(key, -1):
                 yield put, committed
-                named_so_far |= {key: put.version} if put.version is not None and committed == "yes" else {}
+                if put.version is not None and committed == "yes":
+                    named_so_far[key] = put.version
 
 
 _STEPS = {
@@ -352,7 +387,8 @@ def _entry(told: Logged) -> tuple[str, str] | None:
         case Members():
             voters, learners = (ranges(peer for peer, _ in some) for some in (told.voters, told.learners))
             members = f"the voters are the peers {voters}" + (f", learners {learners}" if learners else "")
-            return "members", f"{safe(told.change)}: " * bool(told.change) + f"{members}, at level {told.level}"
+            change = f"{safe(told.change)}: " if told.change else ""
+            return "members", f"{change}{members}, at level {told.level}"
         case NewEpoch(epoch):
             return "rebuild", f"obeys rebuilt controllers from now on, and no older ones (epoch {epoch})"
         case Move(step, shard, num):
@@ -399,68 +435,119 @@ def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
     """All configurations that the controllers know, by number."""
     if 0 not in groups:
         return []
-    traces = list(groups[0].traces.values())
-    found = {config.num: config for config in _stored(traces)}
-    writes = [one for one in _config_writes(groups[0]) if one[1] != "no"]
-    for record, committed in sorted(writes, key=lambda one: one[1] != "yes"):
+    controllers = groups[0]
+    traces = list(controllers.traces.values())
+    configs = {config.num: config for config in _stored(traces)}
+    _add_logged_changes(configs, controllers)
+    _add_stored_next(configs, traces)
+    _add_repairs(configs, controllers)
+    _add_moves(configs, groups)
+    return [configs[num] for num in sorted(configs)]
+
+
+def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHistory) -> None:
+    """Add what the controllers' entries say, which is more exact than their states."""
+    writes = [(record, committed) for record, committed in _config_writes(controllers) if committed != "no"]
+    # Committed writes come first, because the first post of a number counts.
+    for record, committed in sorted(writes, key=lambda write: write[1] != "yes"):
         if record.record == "next":
-            _posted(record, found, committed == "yes")
+            _posted(record, configs, committed == "yes")
         elif record.record == "current" and committed == "yes":
-            _in_force(record, found.setdefault(record.num, replace(configuration_of(record), source="log")))
-    for change in (typed(ConfigRecord, one["next"]) for trace in traces for one in trace.current if one.get("next")):
-        known = found.setdefault(change.num, configuration_of(change))
-        known.stayed = known.stayed or _stayed(change.shards, known.shards)
-        known.cancelled = known.cancelled or CANCELS.get(change.cancelled, "")
-    # A repair that was never posted leaves the record again.
-    repairs = [one for one, _ in groups[0].told if isinstance(one, Repaired)]
-    for kind, num, text in max(repairs, key=lambda one: (one.term, one.index), default=Repaired([])).made:
-        if num in found:
-            found[num].repair, found[num].note = kind, safe(text)
+            _in_force(record, configs.setdefault(record.num, replace(configuration_of(record), source="log")))
+
+
+def _add_stored_next(configs: dict[int, Configuration], traces: Sequence[PeerTrace]) -> None:
+    """Fill in what the record `next` in each controller's state says. Its entries may be compacted."""
+    for trace in traces:
+        for state in trace.current:
+            if state.get("next"):
+                change = typed(ConfigRecord, state["next"])
+                config = configs.setdefault(change.num, configuration_of(change))
+                config.stayed = config.stayed or _stayed(change.shards, config.shards)
+                config.cancelled = config.cancelled or CANCELS.get(change.cancelled, "")
+
+
+def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
+    """Mark the configurations that a rebuild or a recovery has made."""
+    records = [entry for entry, _ in controllers.told if isinstance(entry, Repaired)]
+    # Only the latest record counts: a repair that was never posted leaves it again.
+    latest = max(records, key=lambda record: (record.term, record.index), default=Repaired([]))
+    for kind, num, text in latest.made:
+        if num in configs:
+            configs[num].repair = kind
+            configs[num].note = safe(text)
+
+
+def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupHistory]) -> None:
+    """List the moves of each configuration whose predecessor is known."""
+    steps = _committed_steps(groups)
+    for num, config in configs.items():
+        config.moves_known = num == 1 or num - 1 in configs
+        if not config.moves_known:
+            continue
+        unowned = [0] * len(config.shards)  # as before the first configuration
+        old_owners = configs[num - 1].shards if num - 1 in configs else unowned
+        for shard, (source, target) in enumerate(zip(old_owners, config.shards, strict=False)):
+            if source == target:
+                continue
+            at_source = steps.get((source, shard, num), {})
+            at_target = steps.get((target, shard, num), {})
+            install = at_target.get("install")
+            in_order = at_source.get("freeze"), at_target.get("chunk"), install, at_source.get("delete")
+            times = (None if step is None else step.time_ms or None for step in in_order)
+            move = ShardMove(shard, source, target, *times)
+            move.rows = None if install is None else install.rows
+            config.moves.append(move)
+
+
+def _committed_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, Move]]:
+    """Return the steps of moves by (group, shard, change) and name. Of a repeated step, the first one counts."""
     steps: dict[tuple[int, int, int], dict[str, Move]] = {}
     for gid, group in groups.items():
-        for told, committed in group.told:
-            if isinstance(told, Move) and committed == "yes":
-                steps.setdefault((gid, told.shard, told.num), {}).setdefault(told.step, told)
-    for num, config in found.items():
-        config.moves_known = num == 1 or num - 1 in found
-        old = found[num - 1].shards if num - 1 in found else [0] * len(config.shards) * config.moves_known
-        for shard, (source, target) in enumerate(zip(old, config.shards, strict=False)):
-            if source != target:
-                left, came = (steps.get((gid, shard, num), {}) for gid in (source, target))
-                done = left.get("freeze"), came.get("chunk"), came.get("install"), left.get("delete")
-                times = (None if step is None else step.time_ms or None for step in done)
-                config.moves.append(ShardMove(shard, source, target, *times))
-                config.moves[-1].rows = came["install"].rows if "install" in came else None
-    return [found[num] for num in sorted(found)]
+        for entry, committed in group.told:
+            if isinstance(entry, Move) and committed == "yes":
+                steps.setdefault((gid, entry.shard, entry.num), {}).setdefault(entry.step, entry)
+    return steps
 
 
 def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
-    """The configurations in the controllers' states. After a crash, the last one may not be in force yet. The outcome of a
-    request names no reason if an operator cancelled."""
-    current = max((one["num"] for trace in traces for one in trace.current), default=0)
-    for record in (record for trace in traces for record in trace.stored):
-        config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=record.num <= current)
-        config.in_force_ms = (record.end_ms or None) if config.finished else None
-        config.cancelled = cause_in(record.why) or (CANCELS["yes"] if record.why else "")
-        yield config
+    """Yield the configurations in the controllers' states."""
+    in_force = max((state["num"] for trace in traces for state in trace.current), default=0)
+    for trace in traces:
+        for record in trace.stored:
+            finished = record.num <= in_force  # after a crash, the last one may not be in force yet
+            config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=finished)
+            config.in_force_ms = (record.end_ms or None) if finished else None
+            # The outcome of a request names no cause if an operator cancelled.
+            config.cancelled = cause_in(record.why) or (CANCELS["yes"] if record.why else "")
+            yield config
 
 
-def _posted(record: ConfigRecord, found: dict[int, Configuration], committed: bool) -> None:
-    """A write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
-    known = found.setdefault(record.num, configuration_of(record, committed))
+def _posted(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
+    """Add a write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
+    config = configs.setdefault(record.num, configuration_of(record, committed))
     is_post = not record.installs and not record.cancelled
-    if known.request != record.request or (is_post and known.source == "log"):
+    lost_its_race = config.request != record.request
+    is_repeated_post = is_post and config.source == "log"
+    if lost_its_race or is_repeated_post:
         return
     if is_post:
-        known.source, known.posted_ms = "log", record.time_ms or None
-        known.client, known.seq = record.client, record.seq if record.client else None
+        config.source = "log"
+        config.posted_ms = record.time_ms or None
+        config.client = record.client
+        config.seq = record.seq if record.client else None
     if record.cancelled and committed:
-        known.cancelled, known.cancelled_ms = CANCELS[record.cancelled], known.cancelled_ms or record.time_ms or None
-    known.stayed = _stayed(record.shards, known.shards)
+        config.cancelled = CANCELS[record.cancelled]
+        config.cancelled_ms = config.cancelled_ms or record.time_ms or None
+    config.stayed = _stayed(record.shards, config.shards)
 
 
 def _in_force(record: ConfigRecord, known: Configuration) -> None:
-    known.in_force_ms, known.finished = record.time_ms or known.in_force_ms, True
+    """Add a committed write of `current`, which ends a change."""
+    known.in_force_ms = record.time_ms or known.in_force_ms
+    known.finished = True
     known.stayed = known.stayed or _stayed(known.shards, record.shards)
-    known.cancelled = known.cancelled or "not all shards could move" * bool(known.stayed)
-    known.groups, known.shards = record.groups, record.shards
+    if known.stayed and not known.cancelled:
+        known.cancelled = "not all shards could move"
+    known.groups = record.groups
+    known.shards = record.shards

@@ -16,7 +16,7 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.mass_writes import mass_runs_of_key
 from shardkv.tools.inspect.ask.reader import Unreadable, maybe, read_each
-from shardkv.tools.inspect.ask.runs import PAUSE_MS, RunList, WriteRun, list_runs
+from shardkv.tools.inspect.ask.runs import PAUSE_MS, Groups, RunList, WriteRun, list_runs
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
 from shardkv.tools.inspect.configs import Configuration
@@ -37,7 +37,8 @@ def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress
     `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of shards,
     or None to find it on the disk. Raises `Failure` if no group that stores keys can be read there.
     """
-    scope, errors = scope_of([path]), list[Unreadable]()
+    scope = scope_of([path])
+    errors: list[Unreadable] = []
     heads = dict(read_each(lambda place: (place, heading_of(place)), scope.places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
     for place, head in heads.items():
@@ -45,14 +46,16 @@ def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress
             fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
     if not any(head.gid for head in heads.values()):
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
+
     known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
     unread = [error.message for error in errors] + [f"{lost.name} is missing or empty" for lost in scope.lost]
     unread += [f"what {other} has: it was not read" for other in (*scope.aside, *scope.beside)]
-    found = runs_of_peers(heads, known, shards, prefix=prefix, unread=unread, progress=progress)
-    found.damaged |= any(error.exit_code != UNREACHABLE for error in errors)
-    if not (found.runs or found.damaged or any(ms is not None for ms in found.complete_after.values())):
-        fail("; ".join(found.limits) or f"{path}: no log can be read", UNREACHABLE)
-    return found
+    listing = runs_of_peers(heads, known, shards, prefix=prefix, unread=unread, progress=progress)
+    listing.damaged |= any(error.exit_code != UNREACHABLE for error in errors)
+    some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
+    if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
+        fail("; ".join(listing.limits) or f"{path}: no log can be read", UNREACHABLE)
+    return listing
 
 
 def runs_of_peers(
@@ -73,31 +76,53 @@ def runs_of_peers(
     writes to keys that begin with `prefix` are listed. If `key` is given, each run also says what it did to that key.
     `unread` are limits that name the peers which are not among `heads`.
     """
+    # Prefer a peer of a shard group that knows the number of shards.
     place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
-    groups: dict[int, GroupHistory | None] = {gid: None for gid in (known[-1].shards if known else ()) if gid}
-    for gid in {one.gid for one in heads.values()} - {0}:
-        groups[gid] = GroupHistory(head.cluster, gid, {str(at): at for at, one in heads.items() if one.gid == gid})
-    controllers = [at for at, one in heads.items() if one.gid == 0]
+    groups = _shard_groups(head.cluster, heads, known)
+    controllers = [path for path, peer in heads.items() if peer.gid == 0]
     names = token_names_of(controllers, head.cluster) if controllers else AtHand(place).token_names
     shards = shards or head.shard_count or AtHand(place).shards
-    found = list_runs(groups, shards, prefix=prefix, key=key, names=names, progress=progress)
+    listing = list_runs(groups, shards, prefix=prefix, key=key, names=names, progress=progress)
+    _note_forks(listing, groups)
+    _note_former_groups(listing, groups, known)
+    listing.limits += unread
+    if why := _why_groups_may_be_missing(known, heads):
+        listing.limits.append(f"the writes of other groups: {why}, so the cluster may have more groups")
+        for run in listing.runs:
+            run.whole = False
+    return listing
+
+
+def _shard_groups(cluster: str, heads: Mapping[Path, PeerSummary], known: Sequence[Configuration]) -> Groups:
+    """Return the history of each shard group at hand, and None for the other owners in the last configuration."""
+    owners = known[-1].shards if known else ()
+    groups: dict[int, GroupHistory | None] = {gid: None for gid in owners if gid}
+    for gid in {head.gid for head in heads.values()} - {0}:
+        places = {str(place): place for place, head in heads.items() if head.gid == gid}
+        groups[gid] = GroupHistory(cluster, gid, places)
+    return groups
+
+
+def _note_forks(listing: RunList, groups: Groups) -> None:
+    """Mark the list as incomplete if a group is forked: each index was read on only one side."""
     for group in filter(None, groups.values()):
-        for one, other in group.diverged():
-            found.limits.append(f"which history counts: {one} and {other} have committed different entries")
-            found.complete_after[group.gid], found.damaged = None, True
-            for run in found.runs:
+        for peer, other in group.diverged():
+            listing.limits.append(f"which history counts: {peer} and {other} have committed different entries")
+            listing.complete_after[group.gid] = None
+            listing.damaged = True
+            for run in listing.runs:
                 run.whole = False
+
+
+def _note_former_groups(listing: RunList, groups: Groups, known: Sequence[Configuration]) -> None:
+    """Add a limit for each group that had shards earlier, and is not at hand."""
     left_ms = {gid: after.in_force_ms for config, after in pairwise(known) for gid in config.shards}
     for gid in sorted(left_ms.keys() - {0, *groups}):
-        found.limits.append(f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here")
-        for run in found.runs:
+        listing.limits.append(
+            f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here"
+        )
+        for run in listing.runs:  # it may have begun there, unless the group had left a whole pause before
             run.whole &= (left_ms[gid] or inf) <= run.first_ms - PAUSE_MS
-    found.limits += unread
-    if why := _why_groups_may_be_missing(known, heads):
-        found.limits.append(f"the writes of other groups: {why}, so the cluster may have more groups")
-        for run in found.runs:
-            run.whole = False
-    return found
 
 
 def _why_groups_may_be_missing(known: Sequence[Configuration], heads: Mapping[Path, PeerSummary]) -> str:
@@ -121,17 +146,19 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
     or removed the key.
     """
     wrote = [run for run in runs if run.to_key]
-    own = {*mass_runs_of_key(wrote), *wrote[-SHOWN:]}
+    latest = wrote[-SHOWN:]
+    own = {*mass_runs_of_key(wrote), *latest}
     suspects = [run for run in own if "destroyed" in run.to_key] or own
-    ranges, clients = {_range(run.prefix) for run in suspects} or {_range(key)}, {run.client for run in suspects}
+    ranges = {_range(run.prefix) for run in suspects} or {_range(key)}
+    clients = {run.client for run in suspects}
 
     def is_neighbour(run: WriteRun) -> bool:
         lowest, highest = bytes.fromhex(run.lowest), bytes.fromhex(run.highest)
-        return run.client in clients or any(lowest[: len(one)] <= one <= highest for one in ranges)
+        return run.client in clients or any(lowest[: len(prefix)] <= prefix <= highest for prefix in ranges)
 
     def distance_ms(run: WriteRun) -> int:
-        gaps = (max(one.first_ms - run.last_ms, run.first_ms - one.last_ms) for one in wrote[-SHOWN:])
-        return min(gaps, default=-run.last_ms)
+        gaps = (max(other.first_ms - run.last_ms, run.first_ms - other.last_ms) for other in latest)
+        return min(gaps, default=-run.last_ms)  # if no run wrote the key, the newest are the nearest
 
     others = [run for run in runs if run not in own and (run.to_key or (run.destroyed and is_neighbour(run)))]
     chosen = {*own, *nsmallest(SHOWN, others, key=distance_ms), *nlargest(SHOWN, others, key=attrgetter("destroyed"))}
