@@ -1,5 +1,7 @@
-"""What the peers beside a peer's directory add to what it says itself: the number of shards, the names of tokens, and
-which of its entries are committed. Each of them is read by a process of its own, so a damaged one does no harm."""
+"""What the peers beside a directory add to it: the number of shards, the names of tokens, and later commits.
+
+Each peer is read by a process of its own, so a damaged one does no harm.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +26,13 @@ from shardkv.tools.inspect.words import Row
 
 
 def heading_of(place: Path) -> PeerSummary:
-    """What `info.who` says of a peer. Raises `Unreadable`."""
+    """Return what `info.who` says of a peer. Raises `Unreadable`."""
     (found,) = ask("heading", place)
     return PeerSummary.from_row(found)
 
 
 def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
-    """The names of the tokens in the histories of those that are of this cluster and can be read, by id in hex."""
+    """Return the names of tokens, by id in hex, from the histories of the readable controllers of this cluster."""
     names: dict[str, str] = {}
     for found in (maybe("tokens", path) for path in controllers):
         names |= found["names"] if found.get("cluster") == cluster else {}
@@ -39,8 +41,11 @@ def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class AtHand:
-    """A peer and those beside it. Each question is asked once. What cannot be read adds nothing. The caller may have
-    the history of its `group`."""
+    """A peer and those beside it.
+
+    Each question is asked once, and what cannot be read adds nothing. `group` is its group's history, if the caller has
+    that already.
+    """
 
     place: Path
     group: GroupHistory | None = None
@@ -108,19 +113,21 @@ class AtHand:
         return at is not None and self._history.commitment().of(at) == "no"
 
     def fate(self, term: int, index: int) -> Committed:
-        """Whether an entry of the peer's log is committed."""
+        """Return whether an entry of the peer's log is committed."""
         return "yes" if index <= self.stored_commit else self._history.commitment().of((term, index))
 
     def options(self, shards: int | None, *, through_log: bool = False) -> Row:
-        """The options `shards` and `committed` for a question. `shards` is what the user has given. Only what the peer does
-        not know itself is added."""
+        """Return the options `shards` and `committed` for a question, adding only what the peer does not know itself.
+
+        `shards` is what the user has given.
+        """
         if self.head is not None and shards is None and self.head.gid and self.head.shard_count is None:
             shards = self.shards
         more = through_log and self.committed > self.stored_commit
         return {"shards": shards, **({"committed": self.committed} if more else {})}
 
     def reach(self, first: int) -> tuple[Row, list[str]]:
-        """For the entries from `first` on, or with 0 for the log: the options of `listing.log`, and what is missing."""
+        """Return the options of `listing.log` for the entries from `first` on (0: the log only), and what is missing."""
         if self.head is None or max(first, 1) > (base := self.head.base.index):
             return {}, []
         if not first:
@@ -134,14 +141,14 @@ class AtHand:
 
 
 def unknown_author(by: str | None, names: Mapping[str, str]) -> Iterator[str]:
-    """A limit of `log --by`, if it gives a token's name that is not among those of the controllers."""
+    """Yield a limit if `log --by` gives a token's name that the controllers do not know."""
     name = (by or "").removeprefix("token ")
     if name not in ("", "operator", "peer", "unknown", *names.values()) and not re.search(r" |^[0-9a-f]{16}$", name):
         yield f"no controller at hand knows a token {name!r}: if it was revoked, its writes are listed under its id"
 
 
 def end_of_logs(paths: Iterable[Path]) -> int:
-    """The time of the last entry at these places, or in these clusters. 0 if none has a time."""
+    """Return the time of the last entry at these places, or in these clusters. 0 if none has a time."""
     scope = scope_of(paths)
     return max(map(_end_of_log, (*scope.places, *scope.aside)), default=0)
 

@@ -58,10 +58,9 @@ class ClusterLog:
         """Of each group that was read. Of renewed controllers it is the latest one."""
 
     def entries(self, form: str, wanted: Row, condense: Callable[[Row], Row] = dict) -> Iterator[Row]:
-        """The objects of `listing.log` in the form jsonl, brief or page, also with gid, peers, fate and forked. `wanted` are
-        its options, without `limit`. With `tail`, each group gives at least its last so many entries.
-        The controllers' records are no keys of the cluster.
+        """Yield the objects of `listing.log` in the form jsonl, brief or page, with gid, peers, fate and forked.
 
+        `wanted` are its options, without `limit`. With `tail`, each group gives at least its last so many entries.
         `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
         """
         groups = self._groups_to_read(wanted)
@@ -97,7 +96,7 @@ class ClusterLog:
         return shard_groups or groups
 
     def _completed(self, wanted: Row) -> Row:
-        """With what a peer cannot know alone."""
+        """Add to the options what a peer cannot know alone: the number of shards, and the names of tokens."""
         controllers = [place for place, head in self._heads.items() if head.gid == 0]
         any_head = next(iter(self._heads.values()))
         counts = (head.shard_count for head in self._heads.values() if head.gid)
@@ -204,12 +203,12 @@ def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
 
 
 def _weight(row: Row) -> int:
-    """How much an entry counts for `tail`: in the form page, once for each key."""
+    """Return how much an entry counts for `tail`: in the form page, once for each key."""
     return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
 
 
 def _due(rows: Iterable[Row]) -> Iterator[tuple[int, Row]]:
-    """Each entry with the time at which it is its turn. One that has no time waits for the next that has."""
+    """Yield each entry with the time by which it is merged. One without a time takes that of the next."""
     waiting: list[Row] = []
     for row in rows:
         waiting.append(row)

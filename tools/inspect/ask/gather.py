@@ -21,7 +21,7 @@ STEPS = 100
 
 
 def labels_of(places: Sequence[Path]) -> dict[Path, str]:
-    """The shortest name that tells each place from the others."""
+    """Return the shortest name that tells each place from the others."""
     names = {place: place.name or str(place) for place in places}
     uses = Counter(names.values())
     return {place: name if uses[name] == 1 else str(place) for place, name in names.items()}
@@ -72,14 +72,14 @@ def _disk(place: Path, label: str, answer: Row, digests: Digests) -> Disk:
 
 
 def _kind_in_words(text: str) -> Problem:
-    """For a running peer of a release before 0.6.0, which tells no kinds. It runs, so its log/ and state/ fit."""
+    """Classify a finding of a running peer before 0.6.0, which tells no kinds. It runs, so its log/ and state/ fit."""
     if text.endswith(("when the peer runs", "the next start does it")):  # tidy: the words of those releases
         return "crash"
     return "state" if text.startswith(("state/", "shard ", "the state ")) else "log"  # tidy: the same
 
 
 def survey(places: Sequence[Path]) -> list[Disk]:
-    """Only the facts of each place. One that cannot tell them has none."""
+    """Get the facts of each place, without verifying it. A place that cannot be read has none."""
     disks = [Disk(place, label, []) for place, label in labels_of(places).items()]
     for disk in disks:
         disk.owner, disk.facts = _surveyed(disk, with_state=True)

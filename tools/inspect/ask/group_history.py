@@ -60,7 +60,7 @@ class Run(NamedTuple):
 
 
 def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
-    """How often the controller with this heading was renewed later. Renewed ones begin a new log, which is no fork."""
+    """Count how often this controller was renewed later. Renewed ones begin a new log, which is no fork."""
     same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
     later = [incarnation for incarnation in same if incarnation > head.incarnation]
     if not later:
@@ -71,8 +71,10 @@ def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
 
 
 class GroupHistory:
-    """That of group `gid`, from the `places` by name. Without their `shapes` it asks for those of this `cluster` (in hex)
-    when they are needed. What cannot be read is left out."""
+    """The history of group `gid`, from its `places` by name. What cannot be read is left out.
+
+    Without `shapes`, it asks for them when they are needed, and keeps those of this `cluster` (in hex).
+    """
 
     def __init__(
         self, cluster: str, gid: int, places: Mapping[str, Path], shapes: dict[str, LogShape] | None = None
@@ -88,7 +90,7 @@ class GroupHistory:
 
     @classmethod
     def of(cls, gid: int, disks: Sequence[Disk]) -> GroupHistory:
-        """From disks that were read, by their labels. A peer before 0.5.0 may tell only the digests of committed entries."""
+        """Build a history from disks, by their labels. A peer before 0.5.0 may tell only the digests of committed entries."""
         found = cls("", gid, {disk.label: disk.place for disk in disks}, {})
         for disk in disks:
             commit = 0 if disk.problems else disk.digests.last
@@ -100,7 +102,7 @@ class GroupHistory:
 
     @classmethod
     def traced(cls, gid: int, traces: Mapping[str, PeerTrace], *, compared: bool = False) -> GroupHistory:
-        """From traces, by name. If they were read to be `compared`, it finds forks."""
+        """Build a history from traces, by name. It finds forks if they were read to be `compared`."""
         shapes = {name: one.head.shape for name, one in traces.items() if one.head.shape}
         found = cls("", gid, {name: one.place for name, one in traces.items()}, shapes)
         found.traces = dict(traces)
@@ -109,7 +111,9 @@ class GroupHistory:
         return found
 
     def _compare_pasts(self, kept: Mapping[str, tuple[int, int]]) -> None:
-        """These peers have compacted entries (first, last). They are many, so they are decoded only if checksums differ."""
+        """Compare the compacted entries (first, last) of these peers. They are many, so decode them only if checksums
+        differ.
+        """
         local = [name for name in kept if not is_address(self.places[name])]
         last_kept = max((last for _, last in kept.values()), default=0)
         # A checksum covers the entries between two edges. So each peer has all of them, or is not compared there.
@@ -131,7 +135,7 @@ class GroupHistory:
                     self.read[name] = committed, trace.digests
 
     def uncompared(self) -> list[str]:
-        """The peers that the comparison of pasts has left out, in words."""
+        """Return a limit for each peer that the comparison of pasts has left out."""
         return [f"the recent past of {name} could not be read, so it was not compared" for name in sorted(self._unread)]
 
     def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
@@ -150,18 +154,20 @@ class GroupHistory:
         return self._shapes
 
     def shape_at(self, place: Path) -> LogShape | None:
-        """That of one of its places."""
+        """Return the shape of the log at one of the places, or None if it is not among `shapes`."""
         return next((log for name, log in self.shapes.items() if self.places[name] == place), None)
 
     def commitment(self, *names: str) -> Commitment:
-        """What these logs prove together, by default all."""
+        """Return what these logs prove together, by default all."""
         if names not in self._proofs:
             self._proofs[names] = Commitment(log for name, log in self.shapes.items() if not names or name in names)
         return self._proofs[names]
 
     def diverged(self) -> Iterator[tuple[str, str]]:
-        """Pairs of disks whose last committed entries differ. Terms alone do not show that: copies of a group that ran apart
-        count the same terms."""
+        """Yield the pairs of disks whose last committed entries differ.
+
+        Terms alone do not show that: copies of a group that ran apart count the same terms.
+        """
         for pair in combinations(self.shapes, 2):
             index = min(self.commitment().through(self.shapes[name]) for name in pair)
             positions = {self.shapes[name].position(index) for name in pair}
@@ -192,8 +198,10 @@ class GroupHistory:
 
     @staticmethod
     def join(items: Iterable[T], key: Callable[[T], tuple[Any, ...]], rank: Callable[[T], int]) -> list[T]:
-        """What several peers say of their entries, each thing once: the first with the highest `rank`. All but the last
-        part of a `key` give the order, and begin with the index."""
+        """Merge what several peers say of their entries. Keep for each `key` the first item with the highest `rank`.
+
+        A key begins with the index, and all but its last part give the order.
+        """
         found: dict[tuple[Any, ...], T] = {}
         for item in items:
             if rank(found.setdefault(at := key(item), item)) < rank(item):
@@ -218,7 +226,7 @@ class GroupHistory:
         return {told.term: told.leader for told, _ in self.told if isinstance(told, Elected)}
 
     def table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[Run]]]:
-        """All indexes in ranges (first, last, the different entries that were read there). Each of `cuts` begins one."""
+        """Yield all indexes in ranges: (first, last, the different entries there). Each of `cuts` begins a range."""
         traces = self.traces
         runs_by_peer = {name: [*trace.kept, *trace.runs] for name, trace in traces.items()}
         for first, end in pairwise(sorted({*cuts, *self._edges()})):
@@ -268,7 +276,7 @@ class GroupHistory:
         return partings
 
     def gaps(self, *, damaged: bool = True) -> list[str]:
-        """The entries that no peer has, in words: the compacted ones, and the `damaged` ones."""
+        """Return limits for the entries that no peer has: the compacted ones and, if asked, the `damaged` ones."""
         compacted = max((one.base for one in self.traces.values()), default=0)
         problems = {name: one.problem for name, one in self.traces.items()}
         return self.uncompared() + gaps_in(
@@ -276,13 +284,16 @@ class GroupHistory:
         )
 
     def forks(self, style: Row) -> Iterator[Fork]:
-        """With the entries of each side. `style` has options of `listing.log`."""
+        """Yield the forks, with the entries of each side. `style` has options of `listing.log`."""
         for sides in self._partings:
             found = (Side(names, term, _around(self.places[names[0]], at, style)) for at, _, term, names in sides)
             yield Fork(sides[0].first, tuple(found))
 
     def fate(self, run: Run, index: int) -> Row:
-        """{fate, forked}. A tail that was never committed is forked, but does not make the group's own log so."""
+        """Return {fate, forked} for an entry of a run: whether it is committed, and whether it lies after a fork.
+
+        A tail that was never committed is forked, but does not make the group's own log so.
+        """
         if run.term == KEPT:
             return {"fate": "yes", "forked": False}
         holders = set(run.names)
@@ -312,20 +323,20 @@ class GroupHistory:
         return {"fate": fate, "forked": forked}
 
     def _fate_among(self, sides: Sequence[Run], side: Run) -> Committed:
-        """That of one side of a fork. A compacted side was committed, though no log proves it any more."""
+        """Return whether a side of a fork is committed. A compacted side was, though no log proves it any more."""
         compacted = [one for one in sides if any(one.first <= self.traces[name].base for name in one.names)]
         fate = "yes" if side in compacted else self.commitment().of((side.term, side.first))
         return "no" if compacted and fate == "unknown" else fate
 
 
 def groups_of(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:
-    """The history of each group, in order of the groups."""
+    """Return the history of each group, in order of the groups."""
     by_group = groupby(sorted(traces, key=attrgetter("gid")), key=attrgetter("gid"))
     return {gid: GroupHistory.traced(gid, {one.name: one for one in some}) for gid, some in by_group}
 
 
 def gaps_in(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems: Mapping[str, str]) -> list[str]:
-    """What a group lacks whose peers have these ranges of entries. `problems` are those of their kept pasts, by name."""
+    """Say what a group lacks whose peers have these ranges of entries. `problems` are those of their pasts, by name."""
     why = "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
     gaps = []
     done = 0

@@ -59,7 +59,7 @@ class GroupDisks:
 
     @property
     def sees_every_commit(self) -> bool:
-        """The voters that were not given are too few to commit an entry alone."""
+        """Whether the voters that were not given are too few to commit an entry alone."""
         return bool(self._voting) and 2 * len(self._voting) >= len(self.voters)
 
     def read(self) -> None:
@@ -110,20 +110,20 @@ class GroupDisks:
         return [typed(Move, row) for row in ask("handovers", self._place, shards=self._question.shards, last=last)]
 
     def after_each(self, step: str, shard: int, nums: range) -> Iterator[ShardAt]:
-        """The shard just after each freeze or install with one of these numbers. Raises `Unreadable`."""
+        """Yield the shard just after each freeze or install with one of these numbers. Raises `Unreadable`."""
         for move in self.handovers:
             if (move.step, move.shard) == (step, shard) and move.num in nums:
                 yield from self._ask(self._question.keys._replace(shard=shard), move.index).shards
 
     def _may_be_acknowledged(self) -> bool:
-        """Whether a quorum may have the first entry that is not known to be committed."""
+        """Return whether a quorum may have the first entry that is not known to be committed."""
         at = self._newest.position(self._commitment.last.index + 1)
         if at is None:
             return False
         return 2 * sum(not disk.shape.holds(at) for disk in self._voting.values()) < len(self.voters)
 
     def limits(self) -> Iterator[str]:
-        """Why acknowledged writes may be missing from `found`."""
+        """Yield the reasons why acknowledged writes may be missing from `found`."""
         if self.found is None or self.found.passed:
             return
         if not self.sees_every_commit:
@@ -141,7 +141,7 @@ class GroupDisks:
             )
 
     def notes(self, as_of_ms: int) -> Iterator[str]:
-        """What else the reader should know about `found`, in an answer that is dated `as_of_ms`."""
+        """Yield what else the user should know about `found`, in an answer that is dated `as_of_ms`."""
         if self.found is None or self.found.passed:
             return
         if self.found.undecided and self._applies_undecided:

@@ -44,9 +44,11 @@ class Relapse:
 
 @dataclass(frozen=True)
 class LastWords:
-    """`boot` and `term` were on the disk at the latest start that read it, at `time_ms`; `term` rises if the peer has led
-    since. `deaths` are in their order. `dead`: nothing came after the last one. `unreadable` says why nothing is
-    known."""
+    """The summary of a peer's log of events.
+
+    `boot` and `term` were on the disk at the latest start that read it, at `time_ms`; `term` rises if the peer has led
+    since. `deaths` are in their order. `dead`: nothing came after the last one. `unreadable` says why nothing is known.
+    """
 
     file: Path
     boot: int = 0
@@ -59,7 +61,7 @@ class LastWords:
 
 
 def last_words(directory: Path) -> LastWords | None:
-    """Of the peer with this directory. None if its cluster's directory has no such log."""
+    """Read the log of events of the peer with this directory. Return None if its cluster's directory has none."""
     directory = by_its_name(directory)
     if split_name(directory.name) is None:
         return None
@@ -75,8 +77,11 @@ def last_words(directory: Path) -> LastWords | None:
 
 
 def of_these_disks(words: Mapping[Path, LastWords | None], disks: Iterable[Disk]) -> dict[Path, LastWords | None]:
-    """The words without what is only the change to a new disk. That counts its starts from 1 again, and its first one may
-    be missing in the log. Its journal says when that was, until the line is too old."""
+    """Remove from `words` what looks like a relapse, but is only the change to a new disk.
+
+    A new disk counts its starts from 1 again, and its first start may be missing in the log of events. Its journal says
+    when that was, until the line is too old.
+    """
     found = dict(words)
     for disk in disks:
         if (said := found.get(disk.place)) is None:
@@ -144,7 +149,7 @@ def _read(file: Path, lines: list[str]) -> LastWords:
 
 
 def _older(start: Row, boot: int, term: int) -> str:
-    """What shows that this start found an old disk. A new disk counts from 1, and one that recovers does not vote."""
+    """Say what shows that a start found an old disk, or "". A new disk counts from 1, and a recovering one does not vote."""
     now, found = _number(start, "boot"), _number(start, "term")
     if start.get("mode") != "voter" or now <= 1:
         return ""

@@ -54,7 +54,7 @@ class Cell(NamedTuple):
     value: bytes | None = None
 
     def same(self, other: Cell) -> bool:
-        """Whether both are one state of the key. A backup moves times of expiry, so they are not compared."""
+        """Return whether both are one state of the key. A backup moves times of expiry, so they are not compared."""
         return self.value == other.value and (self.value is None or self.version == other.version)
 
 
@@ -67,7 +67,10 @@ class Hint(NamedTuple):
 
 
 class End(NamedTuple):
-    """`how` a stretch ends: "held" with the log, "gap", "deleted" or "revoked". The rest is from the shard's last record."""
+    """The end of a stretch.
+
+    `how` is "held" (it ends with the log), "gap", "deleted" or "revoked". The rest is from the shard's last record.
+    """
 
     how: str = "gap"
     frozen: bool = False
@@ -80,8 +83,11 @@ class End(NamedTuple):
 
 @dataclass(eq=False)
 class Stretch:
-    """See `read.writes`. It has `steps` steps, of which the first `committed` are; -1 if its beginning is not.
-    `log` is the number of its disk. The entries after the index `hinted`, up to its beginning, have left hints."""
+    """A time in which a group held a shard, and each of its states is known (see `read.writes`).
+
+    It has `steps` steps, of which the first `committed` are committed; -1 if not even its beginning is. `log` is the
+    number of its disk. The entries after the index `hinted`, up to its beginning, have left hints.
+    """
 
     number: int
     log: int
@@ -96,8 +102,10 @@ class Stretch:
 
 
 class Unreplayed(NamedTuple):
-    """A log has writes to a shard in the entries first..last, and then deletes the shard under the change `num`. No state
-    of the shard from that time is left."""
+    """Writes to a shard in the entries first..last, from whose time no state of the shard is left.
+
+    The log then deletes the shard under the change `num`.
+    """
 
     disk: Disk
     gid: int
@@ -109,7 +117,7 @@ class Unreplayed(NamedTuple):
 
 
 class _BlindWrites:
-    """`spans` has for each shard the first and the last entry with a write that no stretch has followed."""
+    """The writes that no stretch has followed. `spans` has their first and last entry for each shard."""
 
     def __init__(self) -> None:
         self.spans: dict[int, tuple[int, int]] = {}
@@ -166,7 +174,7 @@ class Ledger:
         return damage
 
     def _keep_hints(self, log: int, row: Row) -> None:
-        """Of the repeats of an operation only the first one counts."""
+        """Store the hints of an entry. Of the repeats of an operation, only the first one counts."""
         hints = ((log, row["index"], row["time_ms"], shard, _bytes(key), *rest) for shard, key, *rest in row["hints"])
         self._db.executemany("INSERT OR IGNORE INTO hints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", hints)
 
@@ -195,12 +203,12 @@ class Ledger:
         return self._db.execute(query, (*bounds, *values)).fetchall()
 
     def served_from(self, stretch: Stretch, num: int) -> int | None:
-        """The index before its beginning at which the group began to serve its shard under this change."""
+        """Return the index before a stretch's beginning at which its group began to serve the shard under this change."""
         found: int | None = self._hinted("min(idx)", stretch, "key IS NULL AND num = ?", num)[0][0]
         return found
 
     def hints(self, stretch: Stretch, key: bytes, after: int) -> list[Hint]:
-        """The last two, between this index and its beginning. The last one comes first."""
+        """Return a key's last two hints between an index and the stretch's beginning, the last one first."""
         found = self._hinted(
             "time_ms, author, crc", stretch, "key = ? AND idx > ? ORDER BY rowid DESC LIMIT 2", key, after
         )
@@ -214,23 +222,23 @@ class Ledger:
         return None if found is None else Point(*found)
 
     def point(self, stretch: Stretch, step: int) -> Point:
-        """The point after this step."""
+        """Return the point after this step."""
         found = self._last(stretch, "step <= ?", step)
         assert found is not None, "each stretch has step 0"
         return found
 
     def last_until(self, stretch: Stretch, *, index: int = LAST, changes: int = LAST) -> Point | None:
-        """The last point that is not beyond this index and this count of changes."""
+        """Return the last point that is not beyond this index and this count of changes."""
         return self._last(stretch, "idx <= ? AND changes <= ?", index, changes)
 
     def last_with(self, stretch: Stretch, digest: str, least: int, most: int) -> Point | None:
-        """The last point with this hash, and a count of changes in this range."""
+        """Return the last point with this hash, and a count of changes in this range."""
         query = f"{_POINT} INDEXED BY by_hash WHERE hash = ? AND stretch = ? AND changes BETWEEN ? AND ?"
         found = self._db.execute(f"{query} ORDER BY step DESC LIMIT 1", (digest, stretch.number, least, most))
         return next((Point(*point) for point in found), None)
 
     def last_shared(self, stretch: Stretch, other: Stretch, until: int) -> tuple[int, int] | None:
-        """The last step of `stretch` that leads to a point which `other` reaches by step `until`, and its step there."""
+        """Find the last point of `stretch` that `other` reaches by step `until`. Return its step in each of them."""
         found: tuple[int, int] | None = self._db.execute(
             "SELECT a.step, b.step FROM points a CROSS JOIN points b INDEXED BY by_hash "
             "ON (b.hash, b.stretch, b.changes) = (a.hash, ?, a.changes) "
@@ -242,7 +250,7 @@ class Ledger:
     # --- keys --------------------------------------------------------------------------------------------------------
 
     def cell(self, stretch: Stretch, key: bytes, step: int) -> Cell:
-        """A key after a step. One that has expired keeps its last value here."""
+        """Return a key's state after a step. One that has expired keeps its last value here."""
         found = self._db.execute(
             "SELECT step, version, expires_ms, time_ms, author, value FROM cells "
             "WHERE stretch = ? AND key = ? AND step <= ? ORDER BY step DESC LIMIT 1",
@@ -251,21 +259,21 @@ class Ledger:
         return Cell() if found is None else Cell(*found)
 
     def has_had(self, stretch: Stretch, key: bytes, cell: Cell, until: int) -> bool:
-        """Whether the key had this value and version at some step up to `until`."""
+        """Return whether the key had this value and version at some step up to `until`."""
         query = "SELECT 1 FROM cells WHERE stretch = ? AND key = ? AND step <= ? AND version = ? AND value = ?"
         return self._db.execute(query, (stretch.number, key, until, cell.version, cell.value)).fetchone() is not None
 
     def was_spared(self, stretch: Stretch, key: bytes, first: int, last: int) -> bool:
-        """Whether a delete of the key had no effect, right after one of these steps."""
+        """Return whether a delete of the key had no effect, right after one of these steps."""
         query = "SELECT 1 FROM spared WHERE stretch = ? AND key = ? AND step BETWEEN ? AND ?"
         return self._db.execute(query, (stretch.number, key, first, last)).fetchone() is not None
 
     def written(self, stretch: Stretch) -> Iterator[tuple[int, bytes]]:
-        """Each write as (step, key), in order."""
+        """Yield each write as (step, key), in order."""
         return self._db.execute("SELECT step, key FROM cells WHERE stretch = ? ORDER BY step", (stretch.number,))
 
     def keys(self, *parts: tuple[Stretch, int, int]) -> Iterator[bytes]:
-        """Each key once that is written in one of these (stretch, first step, last step). Step 0 writes all that it has."""
+        """Yield each key once that is written in these (stretch, first step, last step). Step 0 writes all that it has."""
         query = " UNION ".join(
             ["SELECT DISTINCT key FROM cells WHERE stretch = ? AND step BETWEEN ? AND ?"] * len(parts)
         )
@@ -275,11 +283,11 @@ class Ledger:
     # --- results -----------------------------------------------------------------------------------------------------
 
     def put(self, pile: str, key: bytes, stretch: Stretch, since: str) -> None:
-        """Put a word about a key of a stretch on a pile."""
+        """Add a key of a stretch to the list of results named `pile`. `since` is a `lineage.Since`, or `UNSURE`."""
         self._db.execute("INSERT INTO piles VALUES (?, ?, ?, ?)", (pile, key, stretch.number, since))
 
     def pile(self, pile: str) -> Iterator[tuple[bytes, Stretch, str]]:
-        """What was `put` there, in order of the keys."""
+        """Yield what was `put` on a pile, in order of the keys."""
         by_number = {stretch.number: stretch for stretch in self.stretches}
         found = self._db.execute("SELECT key, stretch, since FROM piles WHERE pile = ? ORDER BY key", (pile,))
         return ((key, by_number[number], since) for key, number, since in found)

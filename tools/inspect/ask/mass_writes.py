@@ -40,7 +40,7 @@ class MassWrite:
 
     @property
     def text(self) -> str:
-        """In words."""
+        """Its description for the user."""
         doubt = "" if self.whole else " (it may have begun earlier: not all entries before it are at hand)"
         return (
             f"a mass {self.kind} of {self.keys:,} keys in {named('group', self.groups)} by client {self.client}, "
@@ -53,13 +53,13 @@ def _is_mass(run: WriteRun) -> bool:
 
 
 def mass_runs_of_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
-    """The mass writes that destroyed a value of the key that was asked about. If none did, those that created the key."""
+    """Return the mass writes that destroyed a value of the key that was asked about, or else those that created it."""
     own = [run for run in runs if run.to_key and _is_mass(run)]
     return [run for run in own if "destroyed" in run.to_key] or own
 
 
 def mass_writes_at(groups: Groups, shards: int, at_ms: int, keys: KeyRange) -> list[MassWrite]:
-    """The mass writes that are partly done at this time, and may concern these keys."""
+    """Return the mass writes that are partly done at this time, and may concern these keys."""
 
     def is_under_way(run: WriteRun) -> bool:
         return run.kind in ("delete", "load") and run.first_ms <= at_ms < run.last_ms

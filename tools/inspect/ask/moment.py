@@ -57,12 +57,12 @@ class ClusterAt:
     notes: list[str] = field(default_factory=list)
 
     def stored_rows(self, copy: ShardAt) -> Iterator[tuple[bytes, bytes]]:
-        """A shard's keys and payloads in order, including expired ones."""
+        """Yield a shard's keys and payloads in order, including expired ones."""
         for key, length, offset in locate_rows(self.file, copy.start, copy.end):
             yield key, os.pread(self.file.fileno(), length, offset)
 
     def rows(self) -> Iterator[KeyAt]:
-        """The keys of all shards, in order."""
+        """Yield the unexpired keys of all shards, in order."""
         runs = [zip(locate_rows(self.file, one.start, one.end), repeat(one)) for one in self.copies.values()]
         for (key, length, offset), copy in merge(*runs):
             version, value, expires_ms = decode_row(b"", key, os.pread(self.file.fileno(), length, offset))
@@ -282,7 +282,7 @@ class _Directories:
         return list(window_starts.values()) or self._next_installs(shards)
 
     def _next_installs(self, shards: Collection[int]) -> list[int]:
-        """When each of these shards next arrived on a given disk. Empty unless all did."""
+        """Return when each of these shards next arrived on a given disk. Empty unless all did."""
         if (at_ms := self._question.at_ms) is None:
             return []
         moves = sorted((move for one in self._groups.values() for move in one.handovers), key=lambda one: -one.time_ms)
@@ -290,7 +290,7 @@ class _Directories:
         return [times[shard] for shard in shards] if times.keys() >= set(shards) else []
 
     def _header(self, missing: frozenset[int], end_ms: int) -> Header:
-        """Its number, from which a restore computes the floor, and its tokens are as of the end of the disks."""
+        """Build a backup's header. Its tokens, and the number that gives a restore its floor, are as of the disks' end."""
         disks, controllers = list(self._disks.values()), self._controllers
         sizes = controllers.sizes or [len(group.voters) for group in self._groups.values()]
         return Header(

@@ -1,4 +1,4 @@
-"""A running peer answers with the code of its own release. Here the answers of older ones get today's form."""
+"""Questions and answers of older releases. A running peer answers with the code of its own release."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from shardkv.tools.inspect.words import Row, safe
 NEWER_OPTIONS = {
     "log": ("outcomes", "shards", "prefix", "by", "authors", "names", "kept"),
 }
-"""Old peers fail on these, so they are sent only if they are used."""
+"""Options on which old peers fail. They are sent only if they are used."""
 
 
 def question(verb: str, options: Row) -> Row:
-    """The options to send."""
+    """Return the options to send."""
     return {name: value for name, value in options.items() if value or name not in NEWER_OPTIONS.get(verb, ())}
 
 
 def answer(verb: str, row: Row) -> Row:
-    """One object of an answer."""
+    """Bring one object of an answer into today's form."""
     if verb == "history" and "present" in row:
         return {"limits": ["a peer from before version 0.5.0 does not say what it lacks"], "damaged": False, **row}
     for operation in row.get("operations", [row]):

@@ -31,9 +31,11 @@ class Copy(NamedTuple):
 
 @dataclass(frozen=True)
 class Outline:
-    """A disk has the entries `first` to `last`, and the states from `replays_from` on.
+    """The summary of a disk that has the entries `first` to `last`, and the states from `replays_from` on.
+
     `last_command` is the index of its last command, and `time_ms` the time of that; both are 0 if it has none.
-    `has_exports`: its exports may reach further back."""
+    `has_exports`: its exports may reach further back.
+    """
 
     first: int
     replays_from: int
@@ -46,7 +48,7 @@ class Outline:
 
 
 def outline_of(disk: Disk, shards: int | None) -> Outline | None:
-    """It adds to the disk's digests. None if any part of the disk cannot be read."""
+    """Read a disk's outline, and add to its digests. Return None if any part of the disk cannot be read."""
     try:
         (found,) = ask("outline", disk.place, shards=shards)
     except Unreadable:

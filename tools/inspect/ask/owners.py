@@ -17,7 +17,7 @@ from shardkv.tools.inspect.moments import Controllers, ShardAt
 
 
 class Missing(NamedTuple):
-    """No disk has the shard. `gid` is the group that should, or None if that is not known."""
+    """A shard that no disk has. `gid` is the group that should have it, or None if that is not known."""
 
     gid: int | None
 
@@ -72,8 +72,10 @@ def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int
 
 
 def _handed_over(deleted: ShardAt, source: GroupDisks, target: GroupDisks) -> ShardAt | Missing:
-    """The source has deleted the shard, and the target has not installed it: its clock is ahead, or its disk lags. A frozen
-    shard cannot change, so either end of the move has its rows."""
+    """Find a shard that the source has deleted and the target has not installed: its clock is ahead, or its disk lags.
+
+    A frozen shard cannot change, so either end of the move has its rows.
+    """
     shard, nums = deleted.shard, range(deleted.arrived + 1, deleted.num + 1)
     installed = (one for one in target.after_each("install", shard, nums) if one.state == State.SERVING)
     frozen = (one for one in source.after_each("freeze", shard, nums[-1:]) if one.state == State.FROZEN)

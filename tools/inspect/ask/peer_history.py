@@ -44,7 +44,7 @@ class KeyHistory:
     """Whether some entries of a peer were not replayed, because another peer has the same ones."""
 
     def rows(self) -> list[Row]:
-        """All its objects."""
+        """Return the objects of `inspect history --json`."""
         end = {"present": self.present, "now": self.now, "limits": self.limits, "damaged": self.damaged}
         return [self.head, *self.operations, end]
 

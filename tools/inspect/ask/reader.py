@@ -1,10 +1,8 @@
-"""Ask about a peer's disk, without opening a file of it.
+"""Questions about a peer's disk, without opening a file of it.
 
-LMDB trusts the file that it maps, so a damaged file can kill the process that reads it. `ask` therefore forks
-another process for each question: `shardkv.tools.inspect.verbs` for a directory, `shardkv.tools.inspect.ask.remote` for a
+LMDB trusts the file that it maps, so a damaged file can kill the process that reads it. `ask` therefore forks another
+process for each question: `shardkv.tools.inspect.verbs` for a directory, `shardkv.tools.inspect.ask.remote` for a
 running peer. If that process dies, the caller gets `Unreadable`.
-
-A *place* is the directory of a peer, or the address (HOST:PORT) of a running one.
 """
 
 from __future__ import annotations
@@ -55,13 +53,12 @@ class Unreadable(Failure):
 
 
 def is_address(place: str | Path) -> bool:
-    """Whether a place is the address of a running peer. A directory of that name goes first."""
+    """Return whether a place is the address of a running peer. A directory of that name goes first."""
     return _ADDRESS.fullmatch(str(place)) is not None and not Path(place).exists()
 
 
 def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, None]:
-    """The answer to a verb of `shardkv.tools.inspect.verbs`, object by object. Raises `Unreadable`, also after some
-    objects."""
+    """Yield the objects that answer a verb of `shardkv.tools.inspect.verbs`. Raises `Unreadable`, also after some."""
     need_linux("reading a peer's disk")
     words = [verb, json.dumps(old_peers.question(verb, options)), *map(str, places)]
     module = "ask.remote" if is_address(words[-1]) else "verbs"
@@ -110,7 +107,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
 
 
 def maybe(verb: str, place: Path, **options: Any) -> Row:
-    """An answer of one object. Empty if the place cannot be read, which is reported when its entries are."""
+    """Return an answer of one object. Empty if the place cannot be read, which is reported when its entries are."""
     with suppress(Unreadable):
         (found,) = ask(verb, place, **options)
         return found
@@ -118,12 +115,12 @@ def maybe(verb: str, place: Path, **options: Any) -> Row:
 
 
 def _starts(place: str | Path) -> list[object]:
-    """A value that is different after each start of the peer in this directory."""
+    """Return a value that is different after each start of the peer in this directory."""
     return [owner_mark(Path(place, kind)) for kind in ("log", "state")]
 
 
 def _pipe() -> tuple[TextIO, int]:
-    """A pipe: where to read text, and where to write it."""
+    """Open a pipe. Return the end to read text from, and the descriptor to write to."""
     source, target = os.pipe()
     with suppress(PermissionError):  # the pipes of a user have a limit together; a small one is only slower
         fcntl.fcntl(source, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
@@ -133,8 +130,10 @@ def _pipe() -> tuple[TextIO, int]:
 def read_each(
     read: Callable[[Path], T], places: Iterable[Path], report: Callable[[Unreadable], None] | None = None
 ) -> tuple[list[T], int]:
-    """What `read` returns for each place. A place that cannot be read is left out, and goes to `report` or to
-    standard error. The second result is the worst exit code of those, 0 if there are none."""
+    """Call `read` for each place. Return the results, and the worst exit code of the unreadable places, or 0.
+
+    An unreadable place has no result. Its error goes to `report`, or else to standard error.
+    """
     found: list[T] = []
     worst = 0
     for place in places:
@@ -147,7 +146,7 @@ def read_each(
 
 
 def peer_info(place: Path) -> Row:
-    """What `inspect info --json` shows of a peer. Raises `Unreadable`."""
+    """Return what `inspect info --json` shows of a peer. Raises `Unreadable`."""
     (found,) = ask("info", place)
     return found
 
@@ -156,12 +155,13 @@ def peer_info(place: Path) -> Row:
 
 
 def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
-    """The entries of a log as text, block by block: {text, counts (by kind), through (an index), first, last (of the
-    whole log)}. `form` is table, jsonl or diag, or count for no text. `wanted` are fields of `listing.Wanted`. Raises
-    `Unreadable`, also after some blocks.
+    """Yield the entries of a log as text, block by block. Raises `Unreadable`, also after some blocks.
 
-    Several processes read a long log, each its share of the blocks. The first one says how many are useful. The
-    others are started when their first block is due, so the first lines appear as soon as with one process.
+    A block is {text, counts (by kind), through (an index), first, last (of the whole log)}. `form` is table, jsonl or
+    diag, or count for no text. `wanted` are fields of `listing.Wanted`.
+
+    Several processes read a long log, each its share of the blocks. The first one says how many are useful. The others
+    are started when their first block is due, so the first lines appear as soon as with one process.
     """
     needs_one_reader = wanted.get("limit") or wanted.get("tail") or is_address(place)
     answers: list[Generator[Row, None, None]] = []

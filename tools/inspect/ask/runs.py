@@ -1,7 +1,7 @@
-"""Lists all writes in the recent past of some groups, as runs.
+"""All writes in the recent past of some groups, as runs.
 
-A *run* is one client's writes of one kind, without a long pause. Each write is in exactly one run, so the pauses decide only
-how the writes are shown. The operations wait in temporary files, and memory holds only the runs.
+Each write is in exactly one run, so the pauses decide only how the writes are shown. The operations wait in temporary
+files, and memory holds only the runs.
 """
 
 from __future__ import annotations
@@ -37,15 +37,14 @@ Groups = Mapping[int, GroupHistory | None]
 
 
 class Write(NamedTuple):
-    """This describes one operation in the log of the group `gid` that has changed keys: how many it has created,
-    overwritten and removed, and the `lowest` and `highest` of them (in hex). `named` counts the keys that it mentions, also
-    those that it has left unchanged. `client` is the client's id, and `by` names its access token.
+    """An operation in the log of group `gid` that has created, overwritten or removed keys.
 
-    `kind` is "put", "load" (a batch of puts), "delete" or "transaction". A record of the kind "election" is no write, but
-    marks the beginning of a new term.
+    `lowest` and `highest` bound those keys, in hex. `named` also counts the keys that it has left unchanged. `by` names
+    the access token of its `client`.
 
-    If the user has asked about one key, `to_key` says what the operation did to that key: "created", "destroyed"
-    (overwritten or removed) or "" (nothing).
+    `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is no write, but marks the
+    beginning of a term. `to_key` is what it did to the key that was asked about: "created", "destroyed" (overwritten or
+    removed) or "" (nothing).
     """
 
     time_ms: int
@@ -65,11 +64,9 @@ class Write(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class WriteRun:
-    """This sums up a run: a series of writes of one kind by one client, without a long pause. `kind` is "put", "load"
-    (batches of puts), "delete" or "transaction".
+    """A run, with the totals and ranges of its `Write`s. A key counts each time that it is written.
 
-    The other fields are the totals and ranges of those of its `Write`s; a key counts each time that it is written. `whole`
-    means that the history of all groups is known far enough back to show that the run did not begin earlier.
+    `whole`: the history of all groups is known far enough back to show that the run did not begin earlier.
     """
 
     kind: str
@@ -89,8 +86,7 @@ class WriteRun:
     whole: bool = False
 
     def add(self, write: Write) -> None:
-        """Add one operation, `write`, to this series of writes: update its counts of keys, its range of keys and its first
-        and last time."""
+        """Add a write to the totals and ranges."""
         self.first_ms, self.last_ms = min(self.first_ms, write.time_ms), max(self.last_ms, write.time_ms)
         self.lowest, self.highest = min(self.lowest, write.lowest), max(self.highest, write.highest)
         self.named += write.named
@@ -107,23 +103,22 @@ class WriteRun:
 
     @property
     def destroyed(self) -> int:
-        """Return the number of values that this series of writes has overwritten or removed."""
+        """The number of values that it has overwritten or removed."""
         return self.overwritten + self.removed
 
     @property
     def prefix(self) -> bytes:
-        """Return the longest prefix that all keys share which this series of writes has changed."""
+        """The longest common prefix of the keys that it has changed."""
         return commonprefix([bytes.fromhex(self.lowest), bytes.fromhex(self.highest)]) or b""  # noqa: RUF071  # no paths
 
 
 @dataclass
 class RunList:
-    """This lists the recent writes of a cluster as `runs`, in the order of their first writes, and says how complete the
-    list is. A run is a series of writes of one kind by one client, without a long pause.
+    """The recent runs of a cluster, in the order of their first writes, and how complete they are.
 
-    `complete_after` maps each group's id to the time, in ms since 1970, after which none of its writes is missing: 0 if
-    none is missing at all, and None if there is no such time. `limits` are phrases for the user that say what else is not
-    known, and `damaged` says that corrupt data on a disk is among the reasons.
+    `complete_after` has for each group the time, in ms since 1970, after which none of its writes is missing: 0 if none
+    is missing at all, and None if there is no such time. `limits` say what else is not known, and `damaged` that
+    corrupt data is among the reasons.
     """
 
     runs: list[WriteRun] = field(default_factory=list)
@@ -142,13 +137,11 @@ def list_runs(
     around: tuple[int, int] | None = None,
     progress: Progress = unwatched,
 ) -> RunList:
-    """Read the recent writes of the shard `groups` to keys that begin with `prefix`, and return them grouped into runs. A
-    run is a series of writes of one kind by one client, without a long pause.
+    """Read the recent writes of `groups` to keys that begin with `prefix`, and return them as runs.
 
-    `groups` maps each group's id to its readable peers, or to None if it has none. `shards` is the cluster's number of
-    shards, or None to find it on the disk. If `key` is given, each run also says what it did to that key. `names` maps the
-    ids of access tokens to their names, to say who wrote. `around` is a first and a last time in ms: it asks for a quick
-    look at the batches and deletes between them, which may leave out other writes.
+    `shards` is the cluster's number of shards, or None to find it on the disk. With `key`, each run also says what it
+    did to that key. `names` has the names of tokens by id. `around` is a first and a last time in ms: it asks for a
+    quick look at the batches and deletes between them, which may leave out other writes.
     """
     listing = RunList()
     watched = None if key is None else key.hex()
@@ -173,15 +166,10 @@ def list_runs(
 def _read_group(
     group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], listing: RunList, progress: Progress
 ) -> int | None:
-    """Read the recent writes of one shard group from its peers into two temporary `files`, as JSON: batch operations into
-    the first, and other writes into the second. `options` are arguments for `read.write_counts.write_counts`. What could
-    not be read is noted in `found`.
+    """Spool the recent writes of a group into `files`, and return its time for `RunList.complete_after`.
 
-    Return the time in ms after which no write of the group is missing: 0 if none is missing at all, and None if there is no
-    such time.
-
-    The peer whose history reaches back furthest is read first, and the others add only later entries. So each entry counts
-    once.
+    `options` are arguments for `read.write_counts.write_counts`. What cannot be read is noted in `listing`. The peer
+    that reaches back furthest is read first, and the others add only later entries, so each entry counts once.
     """
     if not (shapes := group.shapes):
         return None
@@ -267,10 +255,7 @@ def _writes(file: IO[str], gid: int) -> Iterator[Write]:
 
 
 def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
-    """Group writes, which come in the order of their times, into runs.
-
-    A run is a series of writes of one kind by one client, without a long pause.
-    """
+    """Group writes, which come in the order of their times, into runs."""
     runs: list[WriteRun] = []
     latest: dict[tuple[object, ...], WriteRun] = {}
     elected_ms = 0
@@ -291,11 +276,7 @@ def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
 
 
 def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun]) -> Iterator[Write]:
-    """Add each single put among `singles` to the bulk load that it belongs to, if there is one, and yield all other writes.
-
-    The loads are those of `runs` with the kind "load": series of batches of puts by one client. A put belongs to a load of
-    its client if it is within `BESIDE_MS` of it, because a batch of one key is sent as a single put.
-    """
+    """Add each single put within `BESIDE_MS` of a load of its client to that load, and yield all other writes."""
     loads: dict[tuple[int, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":

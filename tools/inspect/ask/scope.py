@@ -51,10 +51,13 @@ class ClusterFolder:
 
 @dataclass(frozen=True)
 class Scope:
-    """`places` are to be read. `lost` are directories of peers that are empty, or that `cluster.toml` names in vain.
-    `aside` are old disks of replaced and removed peers. `beside` are folders with more peers in a cluster's directory, which
-    are not read. `expected` are the directories that the settings on a machine name in vain, with the peer and incarnation
-    that they are for."""
+    """What the `given` paths stand for.
+
+    `places` are to be read. `lost` are directories of peers that are empty, or that `cluster.toml` names in vain.
+    `aside` are old disks of replaced and removed peers. `beside` are folders with more peers in a cluster's directory,
+    which are not read. `expected` are the directories that the settings on a machine name in vain, with the peer and
+    incarnation that they are for.
+    """
 
     places: tuple[Path, ...]
     folders: tuple[ClusterFolder, ...]
@@ -65,16 +68,19 @@ class Scope:
     given: tuple[Path, ...] = ()
 
     def fill_in(self, advice: str) -> str:
-        """With the paths for a DIR that ends a command. After `--dir` it stays if no `cluster.toml` is at hand."""
+        """Replace a DIR that ends a command with the paths. After `--dir` it stays if no `cluster.toml` is at hand."""
         home = command("", dir=next((folder.path for folder in self.folders if folder.cluster), "DIR"))
         paths = command("", *self.given)
         return re.sub(r"(--dir)? DIR`", lambda found: f"{home}`" if found[1] else f" {paths}`", advice)
 
 
 def scope_of(paths: Iterable[Path]) -> Scope:
-    """The directory of a cluster becomes those of its peers, and so does one with a folder for each machine. A peer's
-    settings file, which `server-*` matches too, becomes the directory beside it. Other paths stay as they are, so that the
-    command complains about them."""
+    """Find the places that paths stand for.
+
+    The directory of a cluster becomes those of its peers, and so does one with a folder for each machine. A peer's
+    settings file, which `server-*` matches too, becomes the directory beside it. Other paths stay as they are, so that
+    the command complains about them.
+    """
     given = tuple(dict.fromkeys(paths))
     search = _Search()
     for path in given:
@@ -144,13 +150,13 @@ class _Search:
 
 
 def _peers_in(path: Path) -> list[Path]:
-    """A copy that a peer has rescued counts only if it is given by its own path."""
+    """List the peers' directories in a folder. A copy that a peer has rescued counts only if given by its own path."""
     children = [] if _is_peer(path) else _children(path)
     return [one for one in children if (_is_peer(one) or _is_named(one)) and not one.name.startswith(RESCUED_PREFIX)]
 
 
 def _machines(path: Path, depth: int) -> Iterator[Path]:
-    """The folders below `path` that have directories or settings of peers, or the cluster's file."""
+    """Yield the folders below `path` that have directories or settings of peers, or the cluster's file."""
     for folder in _children(path) if depth else ():
         if is_folder(folder) and not _is_peer(folder) and not _is_named(folder):
             is_one = _peers_in(folder) or _settings_in(folder) or os.access(folder / MANIFEST_FILE, os.F_OK)
@@ -158,7 +164,7 @@ def _machines(path: Path, depth: int) -> Iterator[Path]:
 
 
 def _machine(path: Path) -> ClusterFolder:
-    """Without a file that says so, one of several folders is never the whole cluster."""
+    """Describe one of several machines' folders. It is the whole cluster only if its `cluster.toml` says so."""
     folder = _folder(path, [])
     return folder if folder.local else replace(folder, whole=False)
 
@@ -209,13 +215,13 @@ def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
 
 
 def is_served(place: Path) -> bool:
-    """Whether this peer's directory lies beside its settings, in a cluster that `shardkv up` does not run."""
+    """Return whether a peer's directory lies beside its settings, in a cluster that `shardkv up` does not run."""
     place = by_its_name(place)
     return os.access(settings_file(place.parent, place.name), os.F_OK) and not _folder(place.parent, []).local
 
 
 def start_command(place: Path) -> str:
-    """The command that starts the peer with this directory."""
+    """Return the command that starts the peer with this directory."""
     place = by_its_name(place)
     if is_served(place):
         return f"`{command('shardkv serve', settings_file(place.parent, place.name))}`"
@@ -223,13 +229,13 @@ def start_command(place: Path) -> str:
 
 
 def replace_command(place: Path, name: str) -> str:
-    """The words for giving the peer `name` a new disk in this directory."""
+    """Say how to give the peer `name` a new disk in this directory."""
     replace = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
     return replace + (f", then {start_command(place)}" if is_served(place) else "")
 
 
 def _each_once(places: list[Path]) -> tuple[Path, ...]:
-    """A link or another spelling is no second disk. Two peers' names for one directory both stay: that is a fault."""
+    """Drop links to a listed place, and other spellings. Two peers' names for one directory both stay: that is a fault."""
     real = {place: os.path.realpath(place) for place in places}
     named = {real[place] for place in places if split_name(place.name)}
     found: dict[tuple[str, object], Path] = {}
@@ -240,13 +246,13 @@ def _each_once(places: list[Path]) -> tuple[Path, ...]:
 
 
 def by_its_name(place: Path) -> Path:
-    """The directory of a peer under the peer's name, if it was given as `.` or by a link."""
+    """Return the directory of a peer under the peer's name, if it was given as `.` or by a link."""
     real = Path(os.path.realpath(place))
     return real if split_name(real.name) and not split_name(place.name) else place
 
 
 def is_folder(path: Path) -> bool:
-    """As `Path.is_dir`, but false for what this user may not look at."""
+    """Return `path.is_dir()`, but False for what this user may not look at."""
     return os.access(f"{path}/", os.F_OK)
 
 
@@ -277,7 +283,10 @@ def _absent(folder: ClusterFolder) -> Iterator[Path]:
 
 
 def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
-    """The file is read without the secrets beside it, which only the cluster's own user may read."""
+    """Describe a folder by its `cluster.toml`, or else by the peers `inside`.
+
+    The file is read without the secrets beside it, which only the cluster's own user may read.
+    """
     try:
         return _from_manifest(path, read_toml(path / MANIFEST_FILE))
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings

@@ -57,8 +57,10 @@ class PeerTrace:
 
 
 def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = "") -> PeerTrace:
-    """To save time, it leaves out compacted entries that one of the `others` has. If it is `compared`, it has only the
-    entries, with their digests: those of the "log", or "all". Raises `Unreadable`."""
+    """Read a peer's trace. To save time, leave out compacted entries that one of the `others` has.
+
+    With `compared`, the trace has only entries and their digests: those of the "log", or "all". Raises `Unreadable`.
+    """
     with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == 1))
     known = [(other.gid, other.first, other.durable) for other in with_whole_past]
     if is_address(place):
@@ -101,7 +103,7 @@ def _fill(trace: PeerTrace, answers: Iterable[Row]) -> None:
 
 
 def _sketch(place: Path) -> Iterator[Row]:
-    """A running peer tells its digests in the form that all releases know. Here they get that of a trace."""
+    """Ask a running peer for its digests in the form that all releases know, and yield them as objects of a trace."""
     answers = ask("sketch", place)
     yield next(answers) | ({"shape": shape} if (shape := maybe("shape", place).get("shape")) else {})
     for batch in answers:
@@ -119,15 +121,17 @@ def _sketch(place: Path) -> Iterator[Row]:
 
 
 def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
-    """Those of the places that can be read. The caller reports the others itself."""
+    """Return the traces of the places that can be read. The caller reports the others itself."""
     found: list[PeerTrace] = []
     read_each(lambda place: found.append(read_trace(place, found)), places, lambda error: None)
     return found
 
 
 def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
-    """What the peers know, by group and peer, and an exit code: see `reader.read_each`. Raises `Failure` if the places
-    are of several clusters, or two of them are one peer."""
+    """Return the traces in order of group and peer, and an exit code as `reader.read_each` does.
+
+    Raises `Failure` if the places are of several clusters, or two of them are one peer.
+    """
     traces: list[PeerTrace] = []
     _, worst = read_each(lambda place: traces.append(read_trace(place, traces)), places)
     one_cluster([trace.head for trace in traces], USAGE)
@@ -144,7 +148,7 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
 
 
 def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
-    """Raises `Failure` with this exit code if the peers are not of one cluster."""
+    """Raise `Failure` with this exit code if the peers are not of one cluster."""
     other = next((head for head in heads if head.cluster != heads[0].cluster), None)
     if other is not None:
         a, b = (f"{head.directory} is of cluster {head.cluster[:8]}" for head in (heads[0], other))
@@ -152,7 +156,7 @@ def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
 
 
 def old_traces(old: Iterable[PeerTrace], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
-    """The traces of old disks of the same cluster, each named after its directory."""
+    """Return the traces of old disks, each named after its directory. Skip those of another cluster, with a warning."""
     found, names = [], {trace.name for trace in traces}
     for trace in old:
         if any(trace.head.cluster != other.head.cluster for other in traces):

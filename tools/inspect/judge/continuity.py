@@ -27,20 +27,23 @@ class Outlined(NamedTuple):
 
 
 def ran_through(journal: Sequence[Line], time_ms: int) -> bool:
-    """Whether a journal shows its peer running from before this time until after it. A disk that was put back to an earlier
-    copy has no such run. The caller must know that the disk has later entries, so its last run has lasted long enough."""
+    """Return whether a journal shows its peer running from before this time until after it.
+
+    A disk that was put back to an earlier copy has no such run. The caller must know that the disk has later entries,
+    so its last run has lasted long enough.
+    """
     before = [line for line in journal if line.time_ms < time_ms]
     after = [line for line in journal if line.time_ms > time_ms]
     return bool(before) and (after[0].boot == before[-1].boot if after else before[-1].name != "stop")
 
 
 def shards_in(outline: Outline) -> set[int]:
-    """The shards that a disk has or has had."""
+    """Return the shards that a disk has or has had."""
     return {copy.shard for copy in outline.copies}
 
 
 def suspect_shards(disks: Iterable[Outlined]) -> set[int]:
-    """The shards for which the outlines do not rule out a loss."""
+    """Return the shards for which the outlines do not rule out a loss."""
     suspect: set[int] = set()
     copies: defaultdict[int, list[tuple[Outlined, Copy]]] = defaultdict(list)
     steps: defaultdict[int, set[tuple[int, MoveStep]]] = defaultdict(set)
@@ -55,7 +58,7 @@ def suspect_shards(disks: Iterable[Outlined]) -> set[int]:
 
 
 def _is_unbroken(copies: list[tuple[Outlined, Copy]], steps: set[tuple[int, MoveStep]]) -> bool:
-    """Whether one group serves the shard, and each earlier holder has handed it to the next one in a completed move."""
+    """Return whether one group serves the shard, and each earlier holder has handed it on in a completed move."""
     whole_copies = [(disk, copy) for disk, copy in copies if copy.state in ("serving", "frozen")]
     holders = [(disk.gid, copy) for disk, copy in whole_copies if disk.is_side]
     had_cancelled_move = any(step.kind in ("keep", "revoke") for _, step in steps)

@@ -94,7 +94,7 @@ def _add(ranges: list[R], found: R) -> None:
 
 
 def _after_its_start(trace: PeerTrace) -> PeerTrace:
-    """The next start finishes the installation of a snapshot, and drops a log that does not lead to it."""
+    """Return a trace as the next start leaves it: that finishes installing a snapshot, and drops a log that misses it."""
     term, index = applied = trace.head.applied
     if not trace.head.installing:
         return trace
@@ -104,7 +104,7 @@ def _after_its_start(trace: PeerTrace) -> PeerTrace:
 
 
 def compare(history: GroupHistory, known: Commitment) -> tuple[list[Range], list[MergedRange], DiffSummary]:
-    """The ranges, and the log that a majority has, up to its first "short" range."""
+    """Return the ranges, the log that a majority has (up to its first "short" range), and the summary."""
     history.traces = {name: _after_its_start(log) for name, log in history.traces.items()}
     logs = history.traces
     lasts = {name: _last(log) for name, log in logs.items()}
@@ -129,7 +129,7 @@ def compare(history: GroupHistory, known: Commitment) -> tuple[list[Range], list
     return ranges, merged, summary
 
 
-def _copies(logs: Mapping[str, PeerTrace]) -> list[list[str]]:
+def _copies(logs: dict[str, PeerTrace]) -> list[list[str]]:
     """Pair the first directory of each disk with each further copy of it."""
     firsts = {_identity(log): name for name, log in reversed(logs.items())}
     return [[firsts[_identity(log)], name] for name, log in logs.items() if firsts[_identity(log)] != name]
@@ -170,7 +170,7 @@ def _identity(log: PeerTrace) -> tuple[int, int]:
 
 
 def _last(log: PeerTrace) -> int:
-    """The last index of a log may itself be damaged."""
+    """Return the last index of a log, which may itself be damaged."""
     damaged = (min(gap["last"], gap["index"] + TRIES_MAX) for gap in log.gaps)
     return int(max([log.base, *(run["last"] for run in log.runs), *damaged]))
 
@@ -227,7 +227,7 @@ def _why_lacking(
 
 
 def _committed_by(log: PeerTrace, index: int) -> float:
-    """A term by which this entry was committed. The state of a running peer was read later than its term."""
+    """Return a term by which this entry was committed. The state of a running peer was read later than its term."""
     return log.head.term if index <= (log.head.commit if log.head.running else log.durable) else math.inf
 
 
@@ -236,7 +236,7 @@ def _same(a: Version, b: Version) -> bool:
 
 
 def _diverged(versions: dict[str, Version]) -> list[str]:
-    """The peers that differ from more than half of them."""
+    """Return the peers that differ from more than half of them."""
     for version in versions.values():
         others = [label for label, other in versions.items() if not _same(version, other)]
         if 2 * len(others) < len(versions):
@@ -245,8 +245,10 @@ def _diverged(versions: dict[str, Version]) -> list[str]:
 
 
 def _broken_rule(versions: dict[str, Version], committed: dict[str, float]) -> str:
-    """The rule that these versions break. `committed` has a term by which each peer's entry was committed.
-    "" if one of them is only an uncommitted tail."""
+    """Name the rule that these versions break, or return "" if one of them is only an uncommitted tail.
+
+    `committed` has a term by which each peer's entry was committed.
+    """
     for (one, a), (other, b) in permutations(versions.items(), 2):
         if not _same(a, b) and (rule := contradiction(a[0], committed.get(one), b[0], other in committed)):
             return {
@@ -263,7 +265,7 @@ _RANKS = {"short": 0, "quorum": 1, "committed": 2}
 def _of_side(
     side: Run, voters: list[list[int]], logs: Mapping[str, PeerTrace], known: Commitment
 ) -> tuple[MergedRange, list[list[int]]]:
-    """What the peers with these entries are to the voters before them, and the voters from there on."""
+    """Rate the support for one side, given the `voters` before it. Also return the voters from there on."""
     # A membership counts from its own entry on.
     memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, Members))
     voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)

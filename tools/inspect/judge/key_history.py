@@ -43,8 +43,11 @@ _NO_OUTCOME, _FROM_SESSION, _REPLAYED = range(3)
 
 
 def key_history(path: Path, question: Question, progress: Progress = unwatched) -> KeyHistory:
-    """The history in the directory of a cluster or of a peer, or at the address of a peer. If it has nothing on the key,
-    but on a binary one that is shown like it, then that one's. If it has both, a limit says so. Raises `Failure`."""
+    """Read a key's history from the directory of a cluster or a peer, or from an address. Raises `Failure`.
+
+    If there is nothing on the key, but on a binary one that is shown like it, return that one's history. If there are
+    both, a limit says so.
+    """
     scope = scope_of([path])
 
     def answer(asked: Question) -> KeyHistory:
@@ -68,7 +71,7 @@ def _has_the_key(found: KeyHistory) -> bool:
 
 
 def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
-    """The operations on the key, and the steps that hand its shard over since the key may have existed."""
+    """Yield the operations on the key, and the steps that hand its shard over since the key may have existed."""
     begun = False
     for row in operations:
         outcome = row["outcome"] or {}
@@ -172,7 +175,7 @@ def _version_after(operation: Row) -> int | None:
 
 
 def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
-    """A key that has expired may still be copied with its shard. Then the next group finds it expired too."""
+    """Drop repeated expiries. An expired key may still be copied with its shard, and the next group finds it expired too."""
     expired = False
     for row in operations:
         if not (expired and row["command"] == "expire"):
@@ -187,7 +190,7 @@ def _latest(found: KeyHistory) -> Row:
 
 
 def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
-    """Greatest for the group that has the key now. A copy that is still arriving does not count."""
+    """Rank a group, highest the one that has the key now. A copy that is still arriving does not count."""
     state, num = _latest(found)["state"], _latest(found)["num"]
     return state in ("serving", "frozen"), num, state == "serving"
 
@@ -282,8 +285,10 @@ def _limits_of_group(answers: Sequence[KeyHistory], stored: int) -> list[str]:
 
 
 def _identity(row: Row) -> tuple[int, ...]:
-    """Also its place. An expiry shares its number with the operation that has found it, and comes first, except at an
-    install."""
+    """Return the key that identifies and orders an operation in `GroupHistory.join`.
+
+    An expiry shares its number with the operation that has found it, and comes first, except at an install.
+    """
     within = {"install": 0, "expire": 1}.get(row["command"], 2)
     return row["index"], row["term"], row["operation"], row["time_ms"], within, 0
 
@@ -295,7 +300,7 @@ def _certainty(row: Row) -> int:
 
 
 def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
-    """A group's operations, each with its place among those of all groups: (change, phase, time)."""
+    """Yield a group's operations, each with its place among those of all groups: (change, phase, time)."""
     num = next((row["num"] - 1 for row in group.operations if "num" in row), _latest(group)["num"])
     for row in group.operations:
         num = max(num, row.get("num", 0))
@@ -316,7 +321,7 @@ def _name_recoveries(known: Sequence[Configuration], operations: Sequence[Row], 
 
 
 def _groups_lacking(known: Sequence[Configuration], groups: dict[int, KeyHistory], shard: int) -> Iterator[str]:
-    """The groups that a configuration gives the shard to, and of which no peer has answered."""
+    """Yield a limit for each group that a configuration gives the shard to, and of which no peer has answered."""
     if not known:
         yield "no controller at hand has a configuration, so other groups may have had the shard too"
     for gid in sorted({gid for config in known for gid in config.shards[shard : shard + 1]} - {0, *groups}):

@@ -76,39 +76,39 @@ class Line:
         return self.is_jump(self.first.changes)
 
     def is_jump(self, count: int) -> bool:
-        """Whether a recovery or a cancelled move has set this count."""
+        """Return whether a recovery or a cancelled move has set this count."""
         floors = (stretch.end.floor for stretch, _ in self.parts)
         return count > 0 and (count in floors or not continues(count - 1, count))
 
     def meets(self, stretch: Stretch) -> tuple[int, Place] | None:
-        """The last step of a stretch that is on the line, and where."""
+        """Return the last step of a stretch that is on the line, and its place there."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
             if shared := (until, until) if part is stretch else self.ledger.last_shared(stretch, part, until):
                 return shared[0], (number, shared[1])
         return None
 
     def place_of(self, changes: int) -> Place:
-        """The last place with at most this count of changes, or else the first one."""
+        """Return the last place with at most this count of changes, or else the first one."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
             if point := self.ledger.last_until(part, changes=changes):
                 return number, min(point.step, until)
         return 0, 0
 
     def cell(self, key: bytes, place: Place) -> Cell:
-        """A key at a place."""
+        """Return a key's state at a place."""
         return self.ledger.cell(self.parts[place[0]][0], key, place[1])
 
     def now(self, key: bytes) -> Cell:
-        """A key as clients see it."""
+        """Return a key's state as clients see it."""
         found = self.ledger.cell(self.owner, key, max(self.owner.committed, 0))
         return Cell() if found.value is None or has_expired(found, self.owner) else found
 
     def has_had(self, key: bytes, cell: Cell) -> bool:
-        """Whether this state of a key is on the line."""
+        """Return whether this state of a key is on the line."""
         return any(self.ledger.has_had(part, key, cell, until) for part, until in self.parts)
 
     def written_after(self, key: bytes, place: Place) -> Since:
-        """It is unknown if the only such write is not known to be committed."""
+        """Return whether the line writes a key after a place: "unknown" if no such write is known to be committed."""
         found: Since = "no"
         for number, (part, until) in list(enumerate(self.parts))[place[0] :]:
             after = place[1] if number == place[0] else 0
@@ -119,7 +119,7 @@ class Line:
         return found
 
     def spared_after(self, key: bytes, place: Place) -> bool:
-        """Whether a client has asked in vain to delete a key, at this place or later."""
+        """Return whether a client has asked in vain to delete a key, at this place or later."""
         return any(
             self.ledger.was_spared(part, key, place[1] if number == place[0] else 0, until)
             for number, (part, until) in list(enumerate(self.parts))[place[0] :]
@@ -127,17 +127,17 @@ class Line:
 
 
 def has_expired(cell: Cell, stretch: Stretch) -> bool:
-    """Whether a key's time was over at the end of its stretch."""
+    """Return whether a key's time was over at the end of its stretch."""
     return 0 < cell.expires_ms <= stretch.end.time_ms
 
 
 def has_jumped(before: int, after: int) -> bool:
-    """Whether a recovery or a cancelled move lies between two counts of a shard's changes."""
+    """Return whether a recovery or a cancelled move lies between two counts of a shard's changes."""
     return before < after and not continues(before, after)
 
 
 def _has_put(hints: Sequence[Hint], cell: Cell) -> bool:
-    """Whether the last of these operations has certainly written this value."""
+    """Return whether the last of these operations has certainly written this value."""
     return bool(hints) and cell.value is not None and hints[0].crc == crc32(cell.value)
 
 
@@ -186,7 +186,10 @@ class Branch:
         return -1 if point is None else point.step
 
     def _part_in_a_log(self) -> bool:
-        """If a part of the line is the same copy of the shard on another disk, their logs may show where."""
+        """Find the parting by comparing logs, and return whether that worked.
+
+        It needs a part of the line that is the same copy of the shard on another disk.
+        """
         stretch, ledger = self.stretch, self._ledger
         copy = stretch.gid, stretch.end.brought_by
         parts = [
@@ -228,8 +231,10 @@ class Branch:
                 self.cut = min(self.cut, self._last_step_like_the_backup())
 
     def _last_step_like_the_backup(self) -> int:
-        """A backup moves times of expiry, so its hash may match no point. This finds the last step with the keys that the
-        line begins with, or else returns the very last one."""
+        """Return the last step with the keys that the line begins with, or else the very last step.
+
+        A backup moves times of expiry, so its hash may match no point.
+        """
         stretch, ledger, part = self.stretch, self._ledger, self.line.parts[0][0]
 
         def differs(key: bytes, step: int) -> bool:
@@ -245,11 +250,11 @@ class Branch:
         return found
 
     def precedes(self, other: Branch) -> bool:
-        """Whether the cluster had given this one up when the other one began."""
+        """Return whether the cluster had given this branch up when the other one began."""
         return has_jumped(self.last.changes, other.first.changes)
 
     def lost_keys(self) -> Iterator[tuple[bytes, str]]:
-        """Each key whose last committed state here is lost, with a `Since`, or may be, with `UNSURE`."""
+        """Yield each key whose last committed state here is lost, with a `Since`, or may be, with `UNSURE`."""
         stretch, keys = self.stretch, self._ledger.keys
         if self._met or (self._after is not None and self.cut >= 0):
             yield from ((key, self._since(key)) for key in keys((stretch, self.cut + 1, stretch.committed)))
@@ -261,11 +266,11 @@ class Branch:
                 yield key, self._since(key) if lost else UNSURE
 
     def cell(self, key: bytes) -> Cell:
-        """The last committed state of a key here."""
+        """Return the last committed state of a key here."""
         return self._ledger.cell(self.stretch, key, self.stretch.committed)
 
     def lost_cell(self, key: bytes) -> Cell:
-        """The same for a key that is lost, with its author and time also if only hints show them."""
+        """Return the `cell` of a lost key, with its author and time also if only hints show them."""
         cell = self.cell(key)
         if cell.step:
             return cell
@@ -275,13 +280,13 @@ class Branch:
         return cell._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else cell
 
     def _hints(self, key: bytes) -> list[Hint] | None:
-        """The operations here on a key between the parting and the beginning. None if not all entries are left."""
+        """Return the operations here on a key between the parting and the beginning. None if not all entries are left."""
         if self._after is None or self._after < self.stretch.hinted:
             return None
         return self._ledger.hints(self.stretch, key, self._after)
 
     def _is_proved(self, key: bytes) -> bool:
-        """Whether the versions alone show that the line never had this state of a key."""
+        """Return whether the versions alone show that the line never had this state of a key."""
         ours = self.cell(key)
         if ours.value is None or has_expired(ours, self.stretch) or self.line.has_had(key, ours):
             return False
@@ -343,14 +348,14 @@ class Branch:
         return "no"
 
     def _line_hints(self, key: bytes) -> list[Hint] | None:
-        """As `_hints`, on the line."""
+        """Return the line's operations on a key between the parting and its beginning. None if not all entries are left."""
         part = self.line.parts[0][0]
         if self._line_after is None or self._line_after < part.hinted:
             return None
         return self._ledger.hints(part, key, self._line_after)
 
     def _is_untouched(self, key: bytes) -> bool:
-        """Whether the line has certainly not written a key between the parting and `_place`."""
+        """Return whether the line has certainly not written a key between the parting and `_place`."""
         line, first = self.line, self.line.first
         if self._at_parting:
             return True

@@ -87,8 +87,10 @@ class LostWrites:
 
 
 def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: None) -> LostWrites:
-    """For directories of clusters and peers. What cannot be read is a limit. Raises `Failure` if nothing can be read,
-    or without temporary space."""
+    """Find the lost writes in directories of clusters and peers. What cannot be read is a limit.
+
+    Raises `Failure` if nothing can be read, or without temporary space.
+    """
     try:
         return _Search(scope_of(paths)).run(progress)
     except sqlite3.OperationalError as error:
@@ -96,7 +98,7 @@ def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: 
 
 
 def _side_of(group: Group) -> tuple[Log | None, bool]:
-    """The log that stands for a group, and whether enough voters are at hand to be sure of it."""
+    """Return the log that stands for a group, and whether enough voters are at hand to be sure of it."""
     usable = [log for log in group.later if log.facts.shards is not None]
     voters = [log for log in usable if log.shape.counts and not group.learns(log.shape.peer)]
     majority = group.size - max(group.spare, 0)
@@ -160,8 +162,7 @@ class _Search:
         return disk.owner.gid != 0 and disk.facts.mode == "recovering" and disk.owner.gid not in self.sure
 
     def _at_home(self, disks: Sequence[Disk], scope: Scope) -> list[Disk]:
-        """Of several directories of one peer, the first one with the peer's name is in use, however old it is. That is a
-        guess if one path has led to both."""
+        """Keep, of several directories of one peer, the first with the peer's name: that one is in use, however old."""
         homes: dict[object, Disk] = {}  # by cluster, group and peer, whatever the incarnation
         for disk in disks:
             if disk.owner is None or disk.place.name != disk.owner.name:
@@ -298,8 +299,10 @@ class _Search:
         return (has_left or self._is_member(log)) and 2 * witnesses > group.size
 
     def _leads_to(self, one: Disk, other: Disk, through: int) -> bool | None:
-        """Whether one history, up to an index, is the beginning of the other one. None if they share too few entries to
-        tell: only commands are unique, because they have a time."""
+        """Return whether one history, up to an index, is the beginning of the other one.
+
+        Return None if they share too few entries to tell: only commands are unique, because they have a time.
+        """
         ours, theirs = self.outlines[one.place], self.outlines[other.place]
         first, (equal, differs) = max(ours.first, theirs.first), one.digests.compare(other.digests, through)
         if differs or through > theirs.last or (through == ours.last == theirs.last and ours.copies != theirs.copies):
@@ -307,11 +310,11 @@ class _Search:
         return True if equal and (first == 1 or first <= ours.last_command) else None
 
     def _is_repaired(self, shard: int) -> bool:
-        """Whether the shard may have gone on from an older copy."""
+        """Return whether the shard may have gone on from an older copy."""
         return self.stage is None or bool(self.stage.epoch) or any(self._recoveries(shard))
 
     def _suspect_shards(self) -> set[int] | None:
-        """Those to replay. None means all."""
+        """Return the shards to replay, or None for all."""
         if self.outlines.keys() != self.logs.keys():
             return None
         disks = [
@@ -321,7 +324,10 @@ class _Search:
         return suspect_shards(disks).union(*(filter(self._is_repaired, shards_in(one.outline)) for one in disks))
 
     def _without_twins(self, logs: list[Log]) -> list[Log]:
-        """The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all."""
+        """Return the logs that must be replayed, and note the others in `twins`.
+
+        The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all.
+        """
         needed = {log.disk.place: log for log in logs if self._is_side(log.disk) or log.disk.place not in self.outlines}
         others = [log for log in logs if log.disk.place not in needed]
         for log in sorted(others, key=lambda log: self.outlines[log.disk.place].replays_from):
@@ -340,13 +346,13 @@ class _Search:
         return reaches and bool(self._leads_to(other.disk, one.disk, theirs.last))
 
     def holders(self, stretch: Stretch) -> list[str]:
-        """The labels of the disks that have a stretch."""
+        """Return the labels of the disks that have a stretch."""
         end = LAST if stretch.end.how == "held" else self.ledger.point(stretch, LAST).at
         twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
         return [disk.label for disk in (stretch.disk, *twins)]
 
     def _unreplayed(self) -> Iterator[str]:
-        """A limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
+        """Yield a limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
         for span in self.ledger.unreplayed:
             stretches = [stretch for stretch in self.ledger.stretches if stretch.shard == span.shard]
             is_replayed_elsewhere = any(
@@ -370,7 +376,7 @@ class _Search:
                 )
 
     def _was_handed_on(self, stretch: Stretch) -> bool:
-        """Whether its group went on from it as the shard's owner, and no repair has taken the shard back since."""
+        """Return whether the group went on from a stretch as the shard's owner, and no repair has taken the shard back."""
         controllers = self.members.groups.get(0, Group(0, ())).disks
         owned = {(num, shard, gid) for disk in controllers if disk.facts for num, shard, _, gid in disk.facts.changes}
         return (
@@ -450,22 +456,22 @@ class _Search:
             )
 
     def _recoveries(self, shard: int) -> Iterator[int]:
-        """The counts of changes that recoveries may have given to a shard."""
+        """Yield the counts of changes that recoveries may have given to a shard."""
         for kind, num, text in self.stage.repairs if self.stage else ():
             if kind == "recovery" and may_have(text, shard):
                 yield first_count(num)
 
     def _lacks(self, branch: Branch) -> bool:
-        """Whether a disk that is no member has a tail which its group may have committed."""
+        """Return whether a disk that is no member has a tail which its group may have committed."""
         last = self.logs[branch.stretch.disk.place].shape.last
         return not self._is_member(branch.stretch) and self._commitment(branch.stretch.gid).of(last) != "no"
 
     def _claim(self, stretch: Stretch) -> tuple[int, int, bool]:
-        """Greatest for the copy that counts. After `--accept-loss` two have one number; the right one has jumped."""
+        """Rank a copy, highest the one that counts. After `--accept-loss` two have one number; the right one has jumped."""
         return stretch.end.num, self.ledger.point(stretch, LAST).changes, not stretch.end.frozen
 
     def _origin(self, stretch: Stretch) -> Origin | None:
-        """The first recovery of the shard after this stretch, if its group was given up."""
+        """Return the first recovery of the shard after this stretch, if its group was given up."""
         if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
             return None
         for _, num, text in self.stage.repairs:
@@ -512,8 +518,11 @@ class _Pile(Collection[LostWrite]):
         self._later: dict[Stretch, list[Branch]] = {}
 
     def add(self, branch: Branch, *, doubtful: bool, again: bool = False) -> None:
-        """Without `doubtful`, a branch that nothing is known of is taken for the past of the line. `again`: the shard has
-        had another loss since, which may have taken later writes with it."""
+        """Add the keys that a branch has lost.
+
+        Without `doubtful`, a branch that nothing is known of is taken for the past of the line. `again`: the shard has
+        had another loss since, which may have taken later writes with it.
+        """
         self._branches[branch.stretch] = branch
         for key, word in branch.lost_keys():
             if word != UNSURE or branch.is_off or doubtful:
@@ -554,7 +563,7 @@ class _Pile(Collection[LostWrite]):
                 yield write
 
     def doubts(self) -> Iterator[str]:
-        """A limit for each disk with keys that could not be decided."""
+        """Yield a limit for each disk with keys that could not be decided."""
         counts: Counter[str] = Counter()
         examples: dict[str, bytes] = {}
         for key, said in self._by_key():
@@ -570,7 +579,10 @@ class _Pile(Collection[LostWrite]):
             )
 
     def _by_key(self) -> Iterator[tuple[bytes, list[tuple[Branch, str]]]]:
-        """Without the states that a later part of the same lost history has overwritten, or only seen expire."""
+        """Yield each key with the branches that name it, and the `Since` or `UNSURE` of each.
+
+        Leave out the states that a later part of the same lost history has overwritten, or only seen expire.
+        """
         for key, rows in groupby(self._ledger.pile(self._name), key=lambda row: row[0]):
             said = [(self._branches[stretch], word) for _, stretch, word in rows]
             last = [
@@ -583,7 +595,7 @@ class _Pile(Collection[LostWrite]):
                 yield key, last
 
     def _after(self, branch: Branch) -> list[Branch]:
-        """The branches that continue this one, off the line."""
+        """Return the branches that continue this one, off the line."""
         stretch, end, logs = branch.stretch, branch.last, self._search.logs
 
         def follows(other: Branch) -> bool:
@@ -602,7 +614,7 @@ class _Pile(Collection[LostWrite]):
         return self._later[stretch]
 
     def _write(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> LostWrite | None:
-        """None if the key is missing on both sides."""
+        """Describe the lost state of a key that these branches share. Return None if the key is missing on both sides."""
         # Prefer a branch that knows when the key was written, and so by whom.
         branch = max((branch for branch, _ in said), key=lambda branch: branch.lost_cell(key).time_ms or 0)
         stretch = branch.stretch
@@ -633,7 +645,7 @@ def _equal(key: bytes, branch: Branch, later: Branch) -> bool:
 
 
 def _ran_out(key: bytes, branch: Branch, later: Branch) -> bool:
-    """Whether a key has expired on one branch, and the other one begins after that, without it."""
+    """Return whether a key has expired on one branch, and the other one begins after that, without it."""
     return (
         continues(branch.last.changes, later.first.changes)
         and later.cell(key) == Cell()

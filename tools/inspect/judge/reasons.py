@@ -19,15 +19,17 @@ _CAUSES = {
     Cause.START.value: ("start", "a start, it has known no leader since"),
 }
 EXPLAINING = {*_CAUSES, NO_MAJORITY_HEARD}
-"""These lines are no events of their own. They become a part of the event that they explain."""
+"""The lines that are no events of their own, but a part of the event that they explain."""
 NO_MAJORITY = "no-majority"
 """The `cause` of a step-down for which too few followers answered."""
 
 
 class Reason(NamedTuple):
-    """This says why an event in a peer's history happened, such as an election. `cause` is a fixed word for programs, such
-    as "timeout", or None if the reason is not known. `words` is the phrase to append to the event's description for
-    people."""
+    """Why an event happened.
+
+    `cause` is a fixed word for programs, such as "timeout", or None if it is not known. `words` is the phrase to append
+    to the event's text.
+    """
 
     cause: str | None = None
     words: str = ""
@@ -40,9 +42,7 @@ def numbers_in(name: str, form: str) -> tuple[int, ...]:
 
 
 def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], Reason]:
-    """Return why the peer with the id `me` has started each of its elections, as far as its `journal` (the history of
-    events on its disk) says. Each key of the result is a pair: the number of the peer's start during which the election
-    happened, and the election's term."""
+    """Return why peer `me` has started each election, as far as its journal says, by (number of the start, term)."""
     found = {}
     for line in journal:
         if line["name"] in _CAUSES:
@@ -56,9 +56,10 @@ def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], R
 
 
 def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
-    """Return why a leader has stepped down, or an empty `Reason` if that is not known. `was_paused` says that its process
-    had not been running until just before. `before` is the preceding line in its journal (the history of events on its
-    disk), which may say that it heard no majority."""
+    """Return why a leader has stepped down, or an empty `Reason` if that is not known.
+
+    `before` is the preceding line of its journal. `was_paused`: its process had not been running until just before.
+    """
     if was_paused:
         return Reason("paused", ", after its pause")
     if before is not None and before["name"] == NO_MAJORITY_HEARD:
@@ -67,11 +68,9 @@ def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
 
 
 def noted_event(name: str) -> tuple[str, str, int] | None:
-    """Turn a line of a peer's journal (the history of events on its disk) into an event to show, if the line is about a
-    pause of the process, a compaction of the log, or a request to change the cluster. `name` is the line's text.
+    """Describe a journal line about a pause, a compaction, or a request to change the cluster.
 
-    Return the event's kind, its description, and how many ms before the line the event began. Return None for any other
-    line.
+    Return the event's kind, its text, and how many ms before the line it began, or None for any other line.
     """
     if name.startswith(ASKED):
         return "request", f"is {name}", 0

@@ -122,7 +122,7 @@ def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list
 
 
 def place_crash(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
-    """It is known when and how a peer ended: put that in the place of its crash. False if it has none at that time."""
+    """Replace a peer's crash in `found` with its known time and reason. Return False if it has no crash at that time."""
     for number, event in enumerate(found):
         if (event.peer, event.kind) == (peer, "crash") and (event.until_ms is None or time_ms <= event.until_ms):
             starts = (one.time_ms for one in found if (one.peer, one.kind, one.boot) == (peer, "start", event.boot))
@@ -212,7 +212,7 @@ def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: in
 
 
 def _some_leader(group: GroupHistory) -> str:
-    """Who did something in a group, if no disk names the leader of that time."""
+    """Name who did something in a group, if no disk names the leader of that time."""
     return next((name for name, one in group.traces.items() if one.head.store == "kvsrv"), f"group-{group.gid}")
 
 
@@ -225,7 +225,7 @@ LATE_VOTE_MS = 10_000
 
 
 def _clocks(group: Sequence[PeerTrace]) -> Iterator[Event]:
-    """Clocks that went back, and for each pair of peers the greatest difference of their clocks."""
+    """Yield events for clocks that went back, and for the greatest difference between each two peers' clocks."""
     for trace in group:
         for before, after in pairwise(trace.journal):
             if after["time_ms"] < before["time_ms"] - STEP_MS:
@@ -241,8 +241,10 @@ def _clocks(group: Sequence[PeerTrace]) -> Iterator[Event]:
 
 
 def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, int, int]]:
-    """(peer whose clock is ahead, peer whose clock is behind, by at least how many ms, when, term), from pairs of
-    events whose order is certain."""
+    """Yield what pairs of events in a certain order prove about clocks.
+
+    Each item is (peer whose clock is ahead, peer whose clock is behind, by at least how many ms, when, term).
+    """
     won = {
         note["term"]: (trace.name, note["time_ms"])
         for trace in group
@@ -264,7 +266,7 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
 
 
 def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
-    """The events in the log entries of a group, each once. They belong to the leader that appended the entry."""
+    """Yield the events in a group's entries, each once. They belong to the leader that appended the entry."""
     gid = group.gid
     led = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "leader")}
     followed = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "follow")}
@@ -357,8 +359,11 @@ _DOUBTS = {"yes": "", "unknown": " (not known to be committed)", "no": " (not co
 
 
 def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committed]]:
-    """The puts of the controllers' records, without those that were refused. A put names the version that its controller
-    has read, and versions only grow: so it is refused if a committed one before it names that version or a later one."""
+    """Yield the puts of the controllers' records, without those that were refused.
+
+    A put names the version that its controller has read, and versions only grow. So it is refused if a committed one
+    before it names that version or a later one.
+    """
     named_so_far: dict[tuple[str, int], int] = {}
     for put, committed in group.told:
         if isinstance(put, ConfigRecord):
@@ -405,7 +410,7 @@ CANCELS = {
 
 
 def _change(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
-    """A write of the controllers. `before` is the last one of the record `next`."""
+    """Return the kind and text of the event that a write of the controllers makes. `before` is the last write of `next`."""
     num = told.num
     asked, installs = (before.shards, before.installs) if before and before.num == num else ([], [])
     if told.record == "current":
@@ -432,7 +437,7 @@ def _owners(shards: Iterable[int]) -> str:
 
 
 def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
-    """All configurations that the controllers know, by number."""
+    """Return all configurations that the controllers know, by number."""
     if 0 not in groups:
         return []
     controllers = groups[0]

@@ -31,11 +31,10 @@ largest neighbours."""
 
 
 def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress = unwatched) -> RunList:
-    """Return the recent writes to keys that begin with `prefix`, grouped into series by one client, with notes on what is
-    missing.
+    """Return the recent runs of writes to keys that begin with `prefix`, and what is missing.
 
-    `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of shards,
-    or None to find it on the disk. Raises `Failure` if no group that stores keys can be read there.
+    `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of
+    shards, or None to find it on the disk. Raises `Failure` if no group that stores keys can be read there.
     """
     scope = scope_of([path])
     errors: list[Unreadable] = []
@@ -68,13 +67,10 @@ def runs_of_peers(
     unread: Sequence[str] = (),
     progress: Progress = unwatched,
 ) -> RunList:
-    """Return the recent writes that some peers of one cluster hold, grouped into runs. A run is a series of writes of one
-    kind by one client, without a long pause.
+    """Return the recent runs of writes that some peers of one cluster hold.
 
-    `heads` maps the location of each peer to its summary. `known` are the cluster's configurations, oldest first; the last
-    one shows which groups should be there. `shards` is the cluster's number of shards, or None to find it on the disk. Only
-    writes to keys that begin with `prefix` are listed. If `key` is given, each run also says what it did to that key.
-    `unread` are limits that name the peers which are not among `heads`.
+    `known` are the cluster's configurations, oldest first; the last one shows which groups should be there. `unread`
+    are limits that name the peers which are not among `heads`. The other arguments are those of `list_runs`.
     """
     # Prefer a peer of a shard group that knows the number of shards.
     place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
@@ -136,14 +132,13 @@ def _why_groups_may_be_missing(known: Sequence[Configuration], heads: Mapping[Pa
 
 
 def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
-    """Choose which runs to show in the history of `key`. A run is a series of writes of one kind by one client, without a
-    long pause. `runs` must have been listed for this key, so that each says what it did to it.
+    """Choose which runs to show in the history of `key`, for which they must have been listed.
 
-    The choice is among the runs that wrote the key, and their neighbours. A neighbour has overwritten or removed values,
-    and either lies in the same range of keys or is by the same client.
+    The choice is among the runs that wrote the key, and their neighbours. A neighbour has overwritten or removed
+    values, and either lies in the same range of keys or is by the same client.
 
-    Return the chosen runs in order, how many such runs are left out, and a key prefix that covers the runs which overwrote
-    or removed the key.
+    Return the chosen runs in order, how many such runs are left out, and a key prefix that covers the runs which
+    overwrote or removed the key.
     """
     wrote = [run for run in runs if run.to_key]
     latest = wrote[-SHOWN:]
@@ -167,7 +162,8 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
 
 
 def _range(prefix: bytes) -> bytes:
-    """Cut a key prefix back to its last separator, which is any ASCII character but a letter or a digit: `user/0` becomes
-    `user/`. So two parts of one interrupted bulk command, with the prefixes `user/0` and `user/1`, count as the same range
-    of keys."""
+    """Cut a key prefix back to its last separator, which is any ASCII character but a letter or a digit.
+
+    So two parts of one interrupted bulk command, with the prefixes `user/0` and `user/1`, have one range: `user/`.
+    """
     return re.sub(rb"[0-9A-Za-z\x80-\xff]+\Z", b"", prefix)
