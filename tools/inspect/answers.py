@@ -53,9 +53,13 @@ def _maker(kind: Any) -> Callable[[Any], Any]:
     if is_dataclass(kind) or hasattr(kind, "_fields"):
         makers = {name: _maker(hint) for name, hint in get_type_hints(kind).items()}
         make: Any = kind
-        return lambda row: (
-            make(*row) if type(row) is not dict else make(**{k: makers[k](v) for k, v in row.items() if k in makers})
-        )
+
+        def from_row(row: Any) -> Any:
+            if type(row) is not dict:  # JSON turns a named tuple into a list
+                return make(*row)
+            return make(**{name: makers[name](value) for name, value in row.items() if name in makers})
+
+        return from_row
     if origin in (Union, UnionType):
         return lambda value: None if value is None else _maker(parts[0])(value)
     if origin is Mapping:  # as rows, each with the key first

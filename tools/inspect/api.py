@@ -161,19 +161,21 @@ class Peer:
             raise ValueError(f"an index is 0 or more, not {index}")
         with _disk_errors():
             head = heading_of(self.directory)
-            has_log, is_controller = head.store != "kvsrv", _is_controller(head)
+            has_log = head.store != "kvsrv"
+            is_controller = _is_controller(head)
             options = AtHand(self.directory).options(None, through_log=has_log)
+            # A controller is read whole: the records of its configurations are needed whatever the prefix.
             options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
             if index is None:
-                at, *rows, end = ask("scan", self.directory, through_log=has_log, **options)
+                heading, *rows, end = ask("scan", self.directory, through_log=has_log, **options)
             else:
                 options |= {"to": str(index), "export": None, "uncommitted": True, "key": None}
-                at, *rows, end = ask("replay", self.directory, **options)
-            for wrong in end.get("unreadable", ()):
-                raise DiskError(f"{self.directory}: {wrong}")
+                heading, *rows, end = ask("replay", self.directory, **options)
+            for damage in end.get("unreadable", ()):
+                raise DiskError(f"{self.directory}: {damage}")
             values = {bytes.fromhex(row["key"]): (bytes.fromhex(row["value"]), row["version"]) for row in rows}
-            wanted = MappingProxyType({key: found for key, found in values.items() if key.startswith(prefix)})
-            return State(at["at"] and at["at"][1], wanted, *_configurations(values if is_controller else {}))
+            wanted = MappingProxyType({key: versioned for key, versioned in values.items() if key.startswith(prefix)})
+            return State(heading["at"] and heading["at"][1], wanted, *_configurations(values if is_controller else {}))
 
 
 def _is_controller(head: PeerSummary) -> bool:

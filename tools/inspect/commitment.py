@@ -126,19 +126,34 @@ class Commitment:
 
 def _on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
     """Positions that are safe because of who has them."""
-    voters: dict[int, int] = {}
-    for log in logs:
-        for peer, incarnation in log.voters:
-            voters[peer] = max(incarnation, voters.get(peer, 0))
-    newest = sorted(logs, key=lambda log: (log.term, log.last))  # of two copies of a disk, the later one counts
-    counted = {log.peer: log for log in newest if log.counts and log.incarnation >= voters.get(log.peer, 1 << 64)}
+    counted = _counted_logs(logs)
     stopped = not any(log.running for log in logs)
     for at in {at for log in counted.values() for at in log.ends}:
-        holders = [log for log in counted.values() if log.holds(at)]
-        # While members change, the holders may differ about the voters. Then the proof must hold for each of them.
-        electorates = {frozenset(peer for peer, _ in log.voters) for log in holders if log.voters}
-        at_rest = stopped and all(some <= counted.keys() for some in electorates)
-        no_rival = at_rest and all(log.holds(at) or log.last < at for log in counted.values())
-        sure = {log.peer for log in holders if no_rival or log.term == at.term}
-        if electorates and all(2 * len(sure & some) > len(some) for some in electorates):
+        if _is_safe(at, counted, stopped=stopped):
             yield at
+
+
+def _counted_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
+    """Return, by peer, the logs that count for a majority."""
+    incarnations: dict[int, int] = {}
+    for log in logs:
+        for peer, incarnation in log.voters:
+            incarnations[peer] = max(incarnation, incarnations.get(peer, 0))
+    counted = {}
+    for log in sorted(logs, key=lambda log: (log.term, log.last)):  # of two copies of a disk, the later one counts
+        is_current_voter = log.peer in incarnations and log.incarnation >= incarnations[log.peer]
+        if log.counts and is_current_voter:
+            counted[log.peer] = log
+    return counted
+
+
+def _is_safe(at: LogId, counted: dict[int, LogShape], *, stopped: bool) -> bool:
+    """Return whether the module's second or third proof holds for an entry. `stopped` means that no peer runs."""
+    holders = [log for log in counted.values() if log.holds(at)]
+    # While members change, the holders may differ about the voters. Then the proof must hold for each of them.
+    electorates = {frozenset(dict(log.voters)) for log in holders if log.voters}
+    all_at_rest = stopped and all(voters <= counted.keys() for voters in electorates)
+    no_rival = all_at_rest and all(log.holds(at) or log.last < at for log in counted.values())
+    # A holder in a later term may still lose the entry to a rival with a newer log (figure 8).
+    keepers = {log.peer for log in holders if no_rival or log.term == at.term}
+    return bool(electorates) and all(2 * len(keepers & voters) > len(voters) for voters in electorates)

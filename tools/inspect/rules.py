@@ -43,20 +43,25 @@ def required_steps(
 ) -> dict[int, dict[int, RequiredStep]]:
     """By group and shard: a step of a change begins only when the one before it is committed. `changes` are those of
     `Facts`, `current` is the change in force (None without controllers), and `happened` has the shards of each group."""
-    found: dict[int, dict[int, RequiredStep]] = {}
+    steps: dict[int, dict[int, RequiredStep]] = {}
     owners: dict[int, int] = {}
     for num, shard, old, new in changes:
         if num <= (current or 0):
             owners[shard] = new
-            found.setdefault(new, {})[shard] = RequiredStep(num, True)
-            found.setdefault(old, {})[shard] = RequiredStep(num, False)
+            steps.setdefault(new, {})[shard] = RequiredStep(num, True)
+            steps.setdefault(old, {})[shard] = RequiredStep(num, False)
     for gid, held in happened.items():
         for shard, record in held.items():
             # After a change that was cancelled with `--accept-loss`, its target may still serve a shard in vain.
-            news = record.state == "serving" and record.brought_by > (current or 0)
-            for other in happened.keys() - {gid} if news else ():
-                serves = shard in happened[other] and happened[other][shard].state == "serving"
-                source = serves if current is None else owners.get(shard) == other
-                if source and record.brought_by > found.get(other, {}).get(shard, (0,))[0]:
-                    found.setdefault(other, {})[shard] = RequiredStep(record.brought_by, False, gid)
-    return found
+            is_ahead_of_controllers = record.state == "serving" and record.brought_by > (current or 0)
+            if not is_ahead_of_controllers:
+                continue
+            for other in happened.keys() - {gid}:
+                if current is None:  # no controller names the old owner, so it is whoever serves the shard too
+                    is_source = shard in happened[other] and happened[other][shard].state == "serving"
+                else:
+                    is_source = owners.get(shard) == other
+                earlier = steps.get(other, {}).get(shard)
+                if is_source and record.brought_by > (earlier.num if earlier else 0):
+                    steps.setdefault(other, {})[shard] = RequiredStep(record.brought_by, False, gid)
+    return steps

@@ -40,30 +40,37 @@ class Start:
 
 def starts_in(journal: Iterable[Row]) -> list[Start]:
     """One for each line "start", in order."""
-    found: list[Start] = []
+    starts: list[Start] = []
     for line in journal:
         if line["name"] == "start":
-            found.append(Start(line["boot"], line["time_ms"]))
-        elif found and line["name"] == "snapshot installed":
-            found[-1] = replace(found[-1], snapshots_received=found[-1].snapshots_received + 1)
-        elif found and line["name"].startswith(FACTS) and (facts := facts_in(line["name"])):
+            starts.append(Start(line["boot"], line["time_ms"]))
+        elif starts and line["name"] == "snapshot installed":
+            starts[-1] = replace(starts[-1], snapshots_received=starts[-1].snapshots_received + 1)
+        elif starts and line["name"].startswith(FACTS) and (facts := facts_in(line["name"])):
             fields = {name: value for name, value in facts._asdict().items() if name != "problem"}
-            found[-1] = replace(found[-1], **fields, text=safe(_words(facts, line["boot"])))
-    return found
+            starts[-1] = replace(starts[-1], **fields, text=safe(_words(facts, line["boot"])))
+    return starts
 
 
 def _words(facts: StartFacts, number: int) -> str:
-    text = "after a crash, " if not facts.clean else "after a clean stop, " if number > 1 else ""
+    text = ""
+    if not facts.clean:
+        text = "after a crash, "
+    elif number > 1:  # the first start counts as clean, but follows no stop
+        text = "after a clean stop, "
     if facts.snapshot is None:
         text += f"its own disk has no state, and a log up to index {facts.last}: it waits for a leader's snapshot"
     else:
-        text += "its own disk has " + (
-            f"the snapshot at index {facts.snapshot}" if facts.snapshot else "an empty state"
-        )
-        text += f" plus {counted(facts.replayed, 'entry', 'entries')} to replay" * bool(facts.replayed)
-        text += f": configuration {facts.configuration_num}" * (facts.configuration_num is not None)
-        text += f" with change {facts.unfinished_change} unfinished" * bool(facts.unfinished_change)
+        state = f"the snapshot at index {facts.snapshot}" if facts.snapshot else "an empty state"
+        text += f"its own disk has {state}"
+        if facts.replayed:
+            text += f" plus {counted(facts.replayed, 'entry', 'entries')} to replay"
+        if facts.configuration_num is not None:
+            text += f": configuration {facts.configuration_num}"
+        if facts.unfinished_change:
+            text += f" with change {facts.unfinished_change} unfinished"
         if later := facts.last - facts.snapshot - facts.replayed:
             text += f"; {counted(later, 'later entry waits', 'later entries wait')} for a leader"
-    text += f"; its configuration is not recorded ({facts.problem})" * bool(facts.problem)
+    if facts.problem:
+        text += f"; its configuration is not recorded ({facts.problem})"
     return text + "".join(f"; repaired: {note}" for note in facts.repaired)

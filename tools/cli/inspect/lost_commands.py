@@ -37,30 +37,34 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
     count limits [text]. Programs give --hex: without it, binary data looks like text that begins with 0x.
     """
     with progress_bar("replaying") as progress:
-        found = lost_writes(directories, progress)
+        losses = lost_writes(directories, progress)
     if as_json:
-        for is_lost, writes in ((True, found.writes), (False, found.kept)):
+        for is_lost, writes in ((True, losses.writes), (False, losses.kept)):
             for write in writes:
                 put_out({"lost": is_lost, **_row(write, in_hex)})
-        put_out({"count": len(found.writes), "limits": found.limits})
+        put_out({"count": len(losses.writes), "limits": losses.limits})
     else:
-        for line in _lines(found, in_hex):
+        for line in _lines(losses, in_hex):
             click.echo(safe(line))
-    sys.exit(NEGATIVE if found.writes else UNREACHABLE if found.limits else 0)
+    if losses.writes:
+        sys.exit(NEGATIVE)
+    sys.exit(UNREACHABLE if losses.limits else 0)
 
 
 def _row(write: LostWrite, in_hex: bool) -> Row:
-    return {
-        name: (value.hex() if in_hex else shown(value, len(value))) if isinstance(value, bytes) else value
-        for name, value in asdict(write).items()
-    }
+    row = asdict(write)
+    for name, value in row.items():
+        if isinstance(value, bytes):
+            row[name] = value.hex() if in_hex else shown(value, len(value))
+    return row
 
 
 def _lines(found: LostWrites, in_hex: bool) -> Iterator[str]:
     if found.writes:
         keys = sum(1 for _ in groupby(write.key for write in found.writes))
-        of = f" of {counted(keys, 'key')}" * (keys < len(found.writes))
-        yield f"{'At least ' * bool(found.limits)}{counted(len(found.writes), 'committed write')}{of} lost:"
+        of_keys = f" of {counted(keys, 'key')}" if keys < len(found.writes) else ""
+        at_least = "At least " if found.limits else ""
+        yield f"{at_least}{counted(len(found.writes), 'committed write')}{of_keys} lost:"
     elif found.limits:
         yield "No lost write was found, but not everything is known."
     else:

@@ -244,26 +244,37 @@ def log(
         from shardkv.tools.cli.inspect.log_stats import show_stats  # which takes long to load
 
         sys.exit(show_stats(directory, gid, wanted, as_json=form != "table"))
+
     counts: Counter[str] = Counter()
+    listing_form = "count" if count else form
+    exit_code = 0
     if scope.folders:
-        found = [*peer_places([directory], reads_old=True), *scope.aside]
-        worst, limits = _cluster_log(found, gid, "count" if count else form, wanted, counts)
+        places = [*peer_places([directory], reads_old=True), *scope.aside]
+        exit_code, limits = _cluster_log(places, gid, listing_form, wanted, counts)
     elif is_cut_file(directory):
-        worst, limits = 0, []
-        _cut_log(directory, "count" if count else form, wanted, counts)
+        limits = []
+        _cut_log(directory, listing_form, wanted, counts)
     else:
-        worst, limits = 0, _peer_log(AtHand(directory), "count" if count else form, wanted, counts)
-    if count and form in ("json", "jsonl"):
-        put_out(counts)
-    elif count:
-        click.echo(", ".join(f"{number} {kind}" for kind, number in sorted(counts.items())) or "0")
-    elif not counts and not worst:
+        limits = _peer_log(AtHand(directory), listing_form, wanted, counts)
+
+    if count:
+        _show_counts(counts, form)
+    elif not counts and not exit_code:
         warn("nothing was found, but not everything is known" if limits or scope.lost else "the log has no such entry")
-    if (kind := wanted["kind"]) in _IN_TRANSACTIONS and form == "table" and not count:
+    # Without this remark, a reader would take the list for all puts or deletes.
+    if (kind := wanted["kind"]) in _IN_TRANSACTIONS and listing_form == "table":
         click.echo(
             Screen().text(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
         )
-    sys.exit(worst)
+    sys.exit(exit_code)
+
+
+def _show_counts(counts: Counter[str], form: str) -> None:
+    """Print the number of entries of each kind."""
+    if form in ("json", "jsonl"):
+        put_out(counts)
+    else:
+        click.echo(", ".join(f"{number} {kind}" for kind, number in sorted(counts.items())) or "0")
 
 
 def _check_options(directory: Path, form: str, rest: Row, *, redact: bool, count: bool, stats: bool) -> None:

@@ -118,25 +118,46 @@ def verify(directories: list[Path], as_json: bool) -> None:
     what could not be checked; `shardkv inspect DIR --json` has that. A corrupt recent past causes a warning.
     """
     files = [path for path in directories if path.is_file()]
-    found = [_verified_file(file) for file in files]
+    reports = [_verified_file(file) for file in files]
     if others := [path for path in directories if path not in files]:
         with progress_bar("checking") as progress:
             rows, gaps = verify_places(others, progress)
-        found += rows
+        reports += rows
         for gap in gaps:
             click.echo(gap, err=True)
-    wrong = any(one["findings"] for one in found)
-    unchecked = [f"{one['place']}: {text}" for one in found for text in one["unchecked"]]
-    listed = [one for one in found if one["findings"] or not one["unchecked"] or Path(one["place"]) in directories]
+    has_faults = any(report["findings"] for report in reports)
+    listed = [report for report in reports if _is_listed(report, directories)]
     if as_json:
-        put_out({one["place"]: one["findings"] for one in listed})
-        for one in found:  # scripts that check one healthy peer expect no warning about the absent ones
-            for text in one["unchecked"] if Path(one["place"]).name == "past" else ():
-                click.echo(f"{one['place']}: {text}", err=True)
+        _show_as_json(reports, listed)
     else:
-        for one in listed:
-            for finding in one["findings"] or ["fine by itself" if wrong or unchecked else one.get("fine", "fine")]:
-                click.echo(finding if one["place"] in finding else f"{one['place']}: {finding}")
-        for line in unchecked:
-            click.echo(line)
-    sys.exit((NEGATIVE if wrong else 0) if all(one["opened"] for one in found) else UNREACHABLE)
+        _show_as_text(reports, listed, has_faults=has_faults)
+    if not all(report["opened"] for report in reports):
+        sys.exit(UNREACHABLE)
+    sys.exit(NEGATIVE if has_faults else 0)
+
+
+def _is_listed(report: Row, given: list[Path]) -> bool:
+    """Return whether a place gets a result. One that is merely unchecked would look fine, so it must have been given."""
+    return bool(report["findings"]) or not report["unchecked"] or Path(report["place"]) in given
+
+
+def _show_as_json(reports: list[Row], listed: list[Row]) -> None:
+    """Print the findings of the `listed` places, and warn of each recent past that was not checked."""
+    put_out({report["place"]: report["findings"] for report in listed})
+    for report in reports:
+        # Scripts that check one healthy peer expect no warning about the absent ones.
+        if Path(report["place"]).name == "past":
+            for text in report["unchecked"]:
+                click.echo(f"{report['place']}: {text}", err=True)
+
+
+def _show_as_text(reports: list[Row], listed: list[Row], *, has_faults: bool) -> None:
+    """Print the findings of the `listed` places, and then all that was not checked."""
+    unchecked = [f"{report['place']}: {text}" for report in reports for text in report["unchecked"]]
+    for report in listed:
+        # A plain "fine" would also vouch for how the place fits the others.
+        fine = "fine by itself" if has_faults or unchecked else report.get("fine", "fine")
+        for finding in report["findings"] or [fine]:
+            click.echo(finding if report["place"] in finding else f"{report['place']}: {finding}")
+    for line in unchecked:
+        click.echo(line)

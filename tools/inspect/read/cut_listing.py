@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
@@ -33,24 +33,32 @@ def cut_log(file: Path, form: str, **options: Any) -> Iterator[Row]:
     if wanted.shard is not None and style.shards is None and not style.controller:
         raise ShardsUnknown
 
-    chosen = [entry for entry in saved.entries if _is_in_range(entry, wanted) and wanted.matches(entry, style)]
-    if wanted.tail is not None:
-        chosen = chosen[max(len(chosen) - wanted.tail, 0) :]
-
-    narrator, table = style.narrator(), Table()
-    for entry in chosen[: wanted.limit]:
+    narrator = style.narrator()
+    table = Table()
+    for entry in _chosen(saved.entries, wanted, style):
+        # The file does not say which of its entries were committed.
         row = {"peer": peer_name(saved.gid, saved.peer), **describe(entry, style, narrator), "fate": "unknown"}
         if wanted.of_operations and "operations" in row:
             both = zip(row["operations"], decoded(entry), strict=True)
             row["operations"] = [operation for operation, one in both if wanted.fits(one, style)]
         if form == "diag":
             text = diagnostic(showable(entry, style), in_hex=style.in_hex or style.raw)
+        elif form == "table":
+            text = table.lines(row)
         else:
-            text = table.lines(row) if form == "table" else json.dumps(row)
+            text = json.dumps(row)
         yield {"kind": row["kind"], "text": text}
 
     if saved.unreadable:
         raise DamagedFile(f"it is damaged: {counted(saved.unreadable, 'entry', 'entries')} cannot be read")
+
+
+def _chosen(entries: Iterable[Entry], wanted: Wanted, style: Style) -> list[Entry]:
+    """Return the entries that meet the conditions, cut first to `tail` and then to `limit`."""
+    chosen = [entry for entry in entries if _is_in_range(entry, wanted) and wanted.matches(entry, style)]
+    if wanted.tail is not None:
+        chosen = chosen[max(len(chosen) - wanted.tail, 0) :]
+    return chosen[: wanted.limit]
 
 
 def _is_in_range(entry: Entry, wanted: Wanted) -> bool:

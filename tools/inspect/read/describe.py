@@ -153,9 +153,10 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
     if style.author is not None:
         row["by"] = style.author(operation.token)
     if style.machine is not None:
-        said = plain(_describer(style.machine)(operation.command), style)
-        return {**row, "command": said, "text": safe(str(said))}
+        description = plain(_describer(style.machine)(operation.command), style)
+        return {**row, "command": description, "text": safe(str(description))}
     if command is None:
+        # The reason may quote the command, so a redacted listing omits it.
         row |= {"command": "undecodable", "why": "" if style.salt is not None else why}
         return row | {"data": plain(operation.command, style), "text": narrator.encoded(operation.command)}
     row["command"] = COMMAND_NAMES[type(command)]
@@ -169,11 +170,14 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
 
 def _add_fields(row: Row, command: Command, style: Style) -> None:
     if isinstance(command, Transact):
-        parts = {"checks": command.checks, "steps": command.steps, "otherwise": command.otherwise}
-        row |= {name: [_part(part, style) for part in found] for name, found in parts.items()}
+        row["checks"] = [_part(check, style) for check in command.checks]
+        row["steps"] = [_part(step, style) for step in command.steps]
+        row["otherwise"] = [_part(step, style) for step in command.otherwise]
         return
     for field, value in zip(command._fields, command, strict=True):
+        # `plain` would return None and numbers unchanged, so the call is saved.
         row[field] = value if value is None or type(value) is int else plain(value, style)
+    # A controller's value is a record in CBOR. Its fields say more than its bytes.
     if style.controller and isinstance(command, Put) and not style.in_hex and style.salt is None:
         with suppress(CodecError):
             row["value"] = plain(loads(command.value), style)
@@ -250,7 +254,8 @@ def _item(value: Any, in_hex: bool) -> str:
     match value:
         case bytes():
             is_text = not in_hex and value.isascii() and (text := value.decode()).isprintable()
-            return f"'{text}'" if is_text and "'" not in text and "\\" not in text else f"h'{value.hex()}'"
+            needs_no_escapes = is_text and "'" not in text and "\\" not in text
+            return f"'{text}'" if needs_no_escapes else f"h'{value.hex()}'"
         case list():
             return f"[{', '.join([_item(item, in_hex) for item in value])}]"
         case dict():

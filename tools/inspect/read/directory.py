@@ -83,18 +83,20 @@ def _paths(directory: Path) -> dict[str, Path]:
     if not os.access(directory, os.X_OK):
         raise NotThere(f"this user may not read {directory}")
     disk = find_disk(directory)
-    found = [kind for kind, path in disk.databases.items() if path.is_dir()]
-    if "state" not in found and (peers := peer_directories(directory)):
+    present = [kind for kind, path in disk.databases.items() if path.is_dir()]
+    if "state" not in present and (peers := peer_directories(directory)):
         raise NotThere(
             f"{directory} is the directory of a cluster: give that of one peer, such as {example_peer(peers)}"
         )
     if not disk.databases:
         raise NotThere(f"{directory}: {disk.refusal}. To read a copy, give its path")
-    if not found:
+    if not present:
         raise NotThere(f"{directory} is not the directory of a peer: it has no state/")
     refuse_old_peer(directory)
-    slots = any("@" in name for names in table_names(disk.databases["state"]) for name in names)  # a kvsrv has none
-    return {kind: disk.databases[kind] for kind in (("log", "state") if "log" in found or slots else ("state",))}
+    # A kvsrv has neither log/ nor slots. So a state with slots ("rows@0") shows that there was a log/, even if it is gone.
+    has_slots = any("@" in name for names in table_names(disk.databases["state"]) for name in names)
+    kinds = ("log", "state") if "log" in present or has_slots else ("state",)
+    return {kind: disk.databases[kind] for kind in kinds}
 
 
 def _must_be_there(path: Path) -> None:
@@ -127,16 +129,16 @@ def _wrong_pages(path: Path) -> list[str]:
     try:
         shape = read_file_sizes(path)
         check_meta_pages(path)
-        found = verify_pages(path)
-        if found and shape.size_bytes < shape.needed_bytes:
-            found.insert(0, f"{path / DATA_FILE} is damaged: {cut_off(shape)}")
+        problems = verify_pages(path)
+        if problems and shape.size_bytes < shape.needed_bytes:
+            problems.insert(0, f"{path / DATA_FILE} is damaged: {cut_off(shape)}")
     except (StoreError, OSError) as error:
         if is_shortage(error):
             raise
-        found = [str(error)]
+        problems = [str(error)]
     except (struct.error, ValueError, IndexError, KeyError, OverflowError, RecursionError) as error:
-        found = [f"{path / DATA_FILE} cannot be read: {type(error).__name__}: {error}"]
-    return found
+        problems = [f"{path / DATA_FILE} cannot be read: {type(error).__name__}: {error}"]
+    return problems
 
 
 def live_findings(path: Path) -> list[str]:
@@ -326,29 +328,33 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
         engines: dict[str, LmdbEngine] = {}
         stamps: dict[str, Stamp] = {}
         errors: dict[str, StoreError | CodecError] = {}
-        lack = ""
+        first_cut = ""
         for kind, path in paths.items():
             try:
                 _must_be_there(path)
-                source, lacks = _source(stack, path, stopped=stopped, cut=cut and kind in needed)
-                with _because(lacks):
+                source, cut_text = _source(stack, path, stopped=stopped, cut=cut and kind in needed)
+                with _because(cut_text):
                     stamps[kind], engines[kind] = _opened(stack, path, source, not stopped, with_log="log" in paths)
-                lack = lack or lacks
+                first_cut = first_cut or cut_text
             except (StoreError, CodecError) as error:
+                # A newer format and the reader's own shortage must not pass for damage of one environment.
                 if kind in needed or isinstance(error, TooNew) or is_shortage(error):
                     raise
                 errors[kind] = error
         if not engines:
             raise next(iter(errors.values()))
+        # After an error there is only one stamp, and nothing to compare.
         if not mixed and not errors and (wrong := mismatch(stamps)):
             raise TwoPeers(wrong)
-        why = {kind: str(error) for kind, error in errors.items()}
+        unusable = {kind: str(error) for kind, error in errors.items()}
         if "state" in engines and _own_tables(paths["state"]):
             if "state" in needed and not mixed:
                 raise NotThere(f"{directory}: {OWN_MACHINE}")
-            why["state"] = OWN_MACHINE
-        with _because(lack):
-            yield OpenPeer(directory, stamps, engines, not stopped, why.get("state", ""), why.get("log", ""), lack)
+            unusable["state"] = OWN_MACHINE
+        with _because(first_cut):
+            without_state = unusable.get("state", "")
+            without_log = unusable.get("log", "")
+            yield OpenPeer(directory, stamps, engines, not stopped, without_state, without_log, first_cut)
 
 
 @contextmanager

@@ -75,31 +75,33 @@ class LogTail:
                 raise
 
     def _batch(self, txn: ReadTxn) -> tuple[list[Row | Entry], bool]:
-        found: list[Row | Entry] = []
-        first = self._first_replaced(txn)
-        if first is not None:
-            found.append({"event": "truncated", "from": first, "to": self.next - 1})
-            for index in [index for index in self._seen if index >= first]:
+        news: list[Row | Entry] = []
+        first_replaced = self._first_replaced(txn)
+        if first_replaced is not None:
+            news.append({"event": "truncated", "from": first_replaced, "to": self.next - 1})
+            for index in [index for index in self._seen if index >= first_replaced]:
                 del self._seen[index]
-            self.next = first
+            self.next = first_replaced
         base, _ = read_base(txn)
         if base.index >= self.next:
+            # Entries before the first one that was asked for are not missed.
             if self._wait_for <= base.index:
-                found.append({"event": "compacted", "from": self.next, "to": base.index})
+                news.append({"event": "compacted", "from": self.next, "to": base.index})
             self.next = base.index + 1
         last = indexes(txn)[1]
         batch = batch_from(txn, self.next, last) if self.next <= last else []
         for item in batch:
             if isinstance(item, Gap):
-                found.append({"event": "unreadable", "from": item.first, "to": item.last})
+                news.append({"event": "unreadable", "from": item.first, "to": item.last})
                 self.next = item.last + 1
                 continue
-            found.append(item)
+            news.append(item)
             self._seen[item.id.index] = item.id.term
             self.next = item.id.index + 1
             if len(self._seen) > REMEMBERED:
                 self._seen.popitem(last=False)
-        return found, not batch or self.next > last
+        is_complete = not batch or self.next > last
+        return news, is_complete
 
     def _first_replaced(self, txn: ReadTxn) -> int | None:
         """The first shown index that holds another entry now, or none now. Looks from the end backwards: if an entry
@@ -132,12 +134,16 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
     with ExitStack() as opened:
         files = _log_files(directory)
         peer = opened.enter_context(open_log(directory))
-        name, style, running = peer.name, style_of(peer), peer.running
+        name = peer.name
+        style = style_of(peer)
+        running = peer.running
         narrator = replace(style, members=None).narrator()  # the log may get a new file
         tail = LogTail(peer.log, first)
         check_all()
         yield {"event": "following", "peer": name, "from": tail.next, "running": running}
-        parent, looked, spoke = os.getppid(), time.monotonic(), time.monotonic()
+        parent = os.getppid()
+        checked_at = time.monotonic()
+        idle_sent_at = time.monotonic()
         while os.getppid() == parent:
             try:
                 for item in tail.news():
@@ -149,16 +155,17 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
             except Started:
                 _open_again(directory, opened, tail)
             now = time.monotonic()
-            if now - looked >= ALIVE_S:
-                looked = now
+            if now - checked_at >= ALIVE_S:
+                checked_at = now
+                # A peer that shrinks its log replaces the files, and the open ones no longer grow.
                 if (present := _log_files(directory)) and present != files:
                     files = present
                     _open_again(directory, opened, tail)
-                before, running = running, _runs(directory)
-                if before != running:
+                was_running, running = running, _runs(directory)
+                if was_running != running:
                     yield {"event": "started" if running else "stopped"}
-            if now - spoke >= 1.0:
-                spoke = now
+            if now - idle_sent_at >= 1.0:
+                idle_sent_at = now
                 yield {"event": "idle"}
             time.sleep(POLL_S)
 

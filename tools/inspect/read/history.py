@@ -68,25 +68,29 @@ def history(
         yield head | {"first": here.base.index + 1, "last": here.last, "commit": here.committed, "start": past.start}
         if kept_exports(directory):  # a gap between them is found only on the way
             known_from = None
-        last_replayed, replays_from, stopped_at = 0, 1, None
+        last_replayed = 0
+        replays_from = 1
+        stopped_at = None
         for done, step in enumerate(chain(begun, steps)):
             if not isinstance(step, Step):
                 continue
             index = step.entry.index
-            yield from reports_at(done, done + here.last - index) if progress else ()
+            if progress:
+                yield from reports_at(done, done + here.last - index)
             if step.player is None:
                 yield from subject.remembered(step)
                 continue
-            if index > last_replayed + 1:
+            if index > last_replayed + 1:  # the entry before it is gone, or had no known state
                 replays_from = index
             if known_from is not None and index >= known_from:
                 stopped_at = index
                 break
             yield from subject.played(step.player, step.entry)
             last_replayed = index
-        if stopped_at is None and last_replayed < here.last:
+        if stopped_at is None and last_replayed < here.last:  # not even the last entry has a known state
             replays_from = here.last + 1
         limits = past.limits
+        # Damage in past/ matters only if something is unknown, which it may then explain.
         if limits and (damage := past_damage(directory)):
             limits.append(damage)
         extent = {"unknown": past.unknown, "replays_from": replays_from, "stopped_at": stopped_at}
@@ -98,14 +102,22 @@ def token_names(directory: Path) -> Row:
     among them."""
     with open_log(directory) as peer:
         names = {token_id(grant.verifier).hex(): grant.name for grant in _last_grants(peer) or ()}
-        for entry in () if peer.is_kvsrv else EntrySource(peer):
-            for _, command, _ in (
-                operations_of(entry) if isinstance(entry, Entry) and TOKENS.encode() in entry.data else ()
-            ):
-                if isinstance(command, Put) and command.key == TOKENS.encode():
-                    with suppress(CodecError):
-                        names |= {token_id(grant.verifier).hex(): grant.name for grant in unpack_grants(command.value)}
+        if not peer.is_kvsrv:
+            for grant in _logged_grants(peer):
+                names[token_id(grant.verifier).hex()] = grant.name
         return {"cluster": peer.stamp.cluster.hex(), "names": names}
+
+
+def _logged_grants(peer: OpenPeer) -> Iterator[Grant]:
+    """Yield the grants of each list of tokens in a controller's recent past and log, oldest first."""
+    key = TOKENS.encode()
+    for entry in EntrySource(peer):
+        if not isinstance(entry, Entry) or key not in entry.data:  # searching the bytes saves decoding them
+            continue
+        for _, command, _ in operations_of(entry):
+            if isinstance(command, Put) and command.key == key:
+                with suppress(CodecError):
+                    yield from unpack_grants(command.value)
 
 
 def access(directory: Path, same_cluster: bool) -> Row:
@@ -149,23 +161,30 @@ class _Subject:
     def played(self, player: Player, entry: Entry) -> Iterator[Row]:
         """Apply an entry, except the writes to other shards. Yields those that touch the key."""
         for number, operation in enumerate(player.go_to(entry)):
-            one = decoded_operation(operation)
-            if one.command is None or shard_for(one.command, self.shards) not in (None, self.shard):
-                if one.command is not None and not isinstance(one.command, KeyCommand):
+            decoded = decoded_operation(operation)
+            command = decoded.command
+            if command is None:
+                continue
+            if shard_for(command, self.shards) not in (None, self.shard):
+                if not isinstance(command, KeyCommand):
                     player.do(operation)  # a group takes its identity only if it holds all its shards
                 continue
-            before, rows = self._stored(player), []
-            if self._touches(one.command):
-                outcome = played(player, operation, one.command)
-                if isinstance(one.command, KeyCommand) or outcome["effect"] != "none" or outcome["code"] != "OK":
-                    rows.append(self._row(entry, number, one, outcome | {"version_after": self._version(player)}))
-                    if outcome["effect"] == "applied" and self._adds(one.command) and (now := self._stored(player)):
+            before = self._stored(player)
+            rows = []
+            if self._touches(command):
+                outcome = played(player, operation, command)
+                is_idle_step = not isinstance(command, KeyCommand) and outcome["effect"] == "none"
+                if not is_idle_step or outcome["code"] != "OK":
+                    rows.append(self._row(entry, number, decoded, outcome | {"version_after": self._version(player)}))
+                    # The words of an addition have only the amount, and not the sum.
+                    if outcome["effect"] == "applied" and self._adds(command) and (now := self._stored(player)):
                         rows[-1]["outcome"]["text"] += f", now {quoted(now.value)}"
             else:
                 player.do(operation)
             # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire.
             if before is not None and 0 < before.expires_ms <= player.machine.record(player.view, self.shard).time_ms:
-                rows.insert(len(rows) if isinstance(one.command, Install) else 0, self._expiry(entry, number))
+                # A key arrives with its install, and expires then. Any other operation finds it already expired.
+                rows.insert(len(rows) if isinstance(command, Install) else 0, self._expiry(entry, number))
             yield from rows
         player.settle()
 

@@ -62,7 +62,7 @@ def info(directory: Path) -> Row:
     """
     with open_either(directory) as peer:
         wrong = list(damaged_records(peer))
-        found: Row = {
+        row: Row = {
             **dict.fromkeys(KEYS),
             **heading(peer),
             "records": record_count(peer),
@@ -70,16 +70,16 @@ def info(directory: Path) -> Row:
             "checksums": f"{len(wrong)} records are wrong" if wrong else "all records pass",
         }
         if not peer.without_state:
-            found |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
-            found["servers"] = _servers(peer) if peer.is_controller else None
-        found["recovers"] = recovers(peer, found)
+            row |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
+            row["servers"] = _servers(peer) if peer.is_controller else None
+        row["recovers"] = recovers(peer, row)
         with suppress(StoreError):  # `records_wrong` or `without_log` names the damage
-            found["starts"] = _starts(journal := _journal(peer))
+            row["starts"] = _starts(journal := _journal(peer))
             lines = [line["name"] for line in journal if line["name"] in ("start", "stop")]
-            found["stopped_cleanly"] = lines[-1] == "stop" if lines and not peer.running else None
+            row["stopped_cleanly"] = lines[-1] == "stop" if lines and not peer.running else None
         for kind, engine in peer.engines.items():
             sizes, map_bytes = engine.info(), read_file_sizes(engine.path).map_bytes
-            found |= {
+            row |= {
                 f"{kind}_used_bytes": sizes.used_bytes,
                 f"{kind}_free_bytes": sizes.free_pages * sizes.page_size_bytes,
                 f"{kind}_map_bytes": map_bytes,
@@ -87,7 +87,7 @@ def info(directory: Path) -> Row:
                 f"{kind}_txnid": sizes.last_txnid,
                 f"{kind}_readers": sizes.readers,
             }
-        return found
+        return row
 
 
 def starts(directory: Path) -> list[Row]:
@@ -114,7 +114,7 @@ def who(directory: Path) -> Row:
 def heading(peer: OpenPeer) -> Row:
     """The peer's identity, and the positions of its log and its state. Those of a kvsrv are 0."""
     stamp = peer.stamp
-    found: Row = {
+    row: Row = {
         "name": peer.name,
         "directory": str(peer.directory),
         "running": peer.running,
@@ -129,18 +129,20 @@ def heading(peer: OpenPeer) -> Row:
         "without_log": peer.without_log or None,
     }
     if peer.is_kvsrv:
-        return {**found, "term": 0, "commit": 0, "base": [0, 0], "last": [0, 0], "applied": [0, 0]}
+        return {**row, "term": 0, "commit": 0, "base": [0, 0], "last": [0, 0], "applied": [0, 0]}
     members = EMPTY
     if not peer.without_log:
         with peer.log.read() as log:
-            found, members = found | _log_heading(log), read_base(log)[1]
+            row |= _log_heading(log)
+            members = read_base(log)[1]
     if not peer.without_state:
         with peer.view() as view:
-            applied, at_applied, state_hash = read_applied(view.meta)
-            found |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
-            members = at_applied if at_applied.voters else members
-    found["additions"] = [[one.id, one.address] for one in members.additions] or None
-    return found | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
+            applied, applied_members, state_hash = read_applied(view.meta)
+            row |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
+            if applied_members.voters:  # an empty state has no membership, and then that of the log's base counts
+                members = applied_members
+    row["additions"] = [[one.id, one.address] for one in members.additions] or None
+    return row | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
 
 def _log_heading(log: ReadTxn) -> Row:
@@ -225,7 +227,7 @@ def recovers(peer: OpenPeer, head: Row) -> Row:
     committed. Its log has `later` more, whose fate it learns from its group; `later_text` says what they would change.
     Numbers that are not known are null. `contradiction` is true if log/ and state/ do not fit together.
     """
-    found: Row = {
+    row: Row = {
         "text": "",
         "snapshot": None,
         "entries": None,
@@ -234,14 +236,14 @@ def recovers(peer: OpenPeer, head: Row) -> Row:
         "contradiction": False,
     }
     if peer.has_own_machine:
-        return found | {"text": "the state of your own state machine, which is not checked"}
+        return row | {"text": "the state of your own state machine, which is not checked"}
     if peer.without_state:
-        return found | {"text": "no state: state/ cannot be used"}
+        return row | {"text": "no state: state/ cannot be used"}
     if peer.without_log:
-        return found | {"text": "nothing: log/ cannot be used, and it has the peer's term and vote"}
+        return row | {"text": "nothing: log/ cannot be used, and it has the peer's term and vote"}
     if "log" not in peer.engines:
         with moment(peer) as now:
-            return found | {"text": f"{_holds(now)}, from its stored state"}
+            return row | {"text": f"{_holds(now)}, from its stored state"}
     with peer.view() as view:
         assert view.log is not None
         last = indexes(view.log)[1]
@@ -250,20 +252,20 @@ def recovers(peer: OpenPeer, head: Row) -> Row:
                 joins(view.log, read_applied(view.meta)[0])
         except CorruptLog as error:
             text = f"nothing as it is: log/ and state/ do not fit, one may be an old copy ({error})"
-            return found | {"text": text, "contradiction": True}
+            return row | {"text": text, "contradiction": True}
     snapshot = head["applied"][1]
     commit = max(head["commit"], snapshot)
     entries, later = commit - snapshot, max(last - commit, 0)
     source = f"the snapshot at index {snapshot}" if snapshot else "an empty state"
     holds = _holds_at(peer, commit)
-    found |= {"snapshot": snapshot, "entries": entries, "later": later}
-    found["text"] = f"{holds}, from {source}" + (f" plus {counted(entries, 'entry', 'entries')}" if entries else "")
+    row |= {"snapshot": snapshot, "entries": entries, "later": later}
+    row["text"] = f"{holds}, from {source}" + (f" plus {counted(entries, 'entry', 'entries')}" if entries else "")
     if later:
         then = _holds_at(peer, last)
         more = counted(later, "more entry", "more entries")
-        found["later_text"] = f"its log has {more}, which this disk does not mark as committed"
-        found["later_text"] += "" if then == holds else f"; then it has {then}"
-    return found
+        row["later_text"] = f"its log has {more}, which this disk does not mark as committed"
+        row["later_text"] += "" if then == holds else f"; then it has {then}"
+    return row
 
 
 def _holds_at(peer: OpenPeer, index: int) -> str:
@@ -279,12 +281,15 @@ def _holds(now: Moment) -> str:
         config = configuration_at(now, None)
         if config["num"] is None:
             return f"a damaged configuration ({config['damaged']})"
-        running = "" if config["next"] is None else f" with change {config['next']} unfinished"
-        return f"configuration {config['num']}{running}"
+        unfinished = "" if config["next"] is None else f" with change {config['next']} unfinished"
+        return f"configuration {config['num']}{unfinished}"
     table = now.machine.shard_table(now.txn)
     served = [row for row in table if row.state == "serving"]
-    text = f"{counted(sum(row.rows for row in served), 'key')} in {named('shard', (row.shard for row in served))}"
-    text = text if served else "no shard that it serves"
+    if served:
+        keys = counted(sum(row.rows for row in served), "key")
+        text = f"{keys} in {named('shard', (row.shard for row in served))}"
+    else:
+        text = "no shard that it serves"
     for state, word in (("frozen", "frozen"), ("staging", "arriving")):
         if numbers := [row.shard for row in table if row.state == state]:
             text += f", {named('shard', numbers)} {word}"

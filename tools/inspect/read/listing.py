@@ -105,12 +105,14 @@ class Wanted:
         """Whether the entry meets the conditions."""
         if self._everything:
             return True
-        if not (
-            (self.term is None or entry.id.term == self.term)
-            and (self.kind is None or self.command is not None or self.kind == KIND_NAMES[entry.kind])
-            and (self.since_ms is None or entry.time_ms >= self.since_ms)
-            and (self.until_ms is None or 0 < entry.time_ms <= self.until_ms)
-        ):
+        if self.term is not None and entry.id.term != self.term:
+            return False
+        wants_entry_kind = self.kind is not None and self.command is None
+        if wants_entry_kind and self.kind != KIND_NAMES[entry.kind]:
+            return False
+        if self.since_ms is not None and entry.time_ms < self.since_ms:
+            return False
+        if self.until_ms is not None and not 0 < entry.time_ms <= self.until_ms:  # 0 means that it has no time
             return False
         if not self.of_operations:
             return True
@@ -122,30 +124,40 @@ class Wanted:
         """Whether an operation meets the conditions."""
         operation, command, _ = one
         if self.session is not None:
-            begins = self.client is not None and f"{operation.client:016x}".startswith(self.client)
-            if not (operation.client == self.session[0] or (begins and operation.client)):
+            # A table shows only the first digits of a client. Client 0 stands for no session, and has no digits.
+            digits_fit = self.client is not None and f"{operation.client:016x}".startswith(self.client)
+            client_fits = operation.client == self.session[0] or (digits_fit and operation.client)
+            if not client_fits:
                 return False
             if self.session[1:] not in ([], [operation.seq]):
                 return False
+
         if self.by is not None and style.author is not None:
             author = style.author(operation.token)
-            if self.by not in (author, author.partition(" ")[2], operation.token and operation.token.hex()):
+            short_name = author.partition(" ")[2]  # "shop" for "token shop"
+            token_id = operation.token and operation.token.hex()
+            if self.by not in (author, short_name, token_id):
                 return False
-        of_keys = self.key is not None or self.prefix is not None
-        if command is None:
-            return self.command is None and not of_keys and self.shard is None
+
+        asks_for_keys = self.key is not None or self.prefix is not None
+        if command is None:  # it cannot be decoded, so it has no kind, key or shard
+            return self.command is None and not asks_for_keys and self.shard is None
+
+        # A kind is the name of a command, or else the first word of its line, such as "lock" or "change".
         if self.command in COMMAND_NAMES.values():
             if self.command != COMMAND_NAMES[type(command)]:
                 return False
-        elif self.command not in (None, self.command and _first_word(one, style)):
+        elif self.command and self.command != _first_word(one, style):
             return False
-        if not isinstance(command, KeyCommand):
-            return not of_keys and self.shard in (None, getattr(command, "shard", None))
+
+        if not isinstance(command, KeyCommand):  # a step of a move names its shard, a command for the whole group none
+            return not asks_for_keys and self.shard in (None, getattr(command, "shard", None))
         keys = command.keys if isinstance(command, Transact) else [command.key]
         if self.key is not None and self._keys.isdisjoint(keys):
             return False
         if self.prefix is not None and not any(key.startswith(self._prefixes) for key in keys):
             return False
+        # All keys of a transaction are in one shard.
         return self.shard is None or (style.shards is not None and shard_of(command.key, style.shards) == self.shard)
 
 
@@ -169,13 +181,20 @@ def style_of(
 
 def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: int, *, by_keys: bool) -> int:
     """The index at which the last `tail` wanted entries begin. `by_keys`: an entry counts once for each of its keys."""
-    first, left = last + 1, wanted.tail or 0
-    for entry in (one for one in newest if wanted.matches(one, style)) if left else ():
-        first, weight = entry.index, 0
+    first = last + 1
+    left = wanted.tail
+    if not left:
+        return first
+    for entry in newest:
+        if not wanted.matches(entry, style):
+            continue
+        first = entry.index
+        key_count = 0
         if by_keys and entry.kind is EntryKind.COMMAND:
             with suppress(CodecError):
-                weight = sum(len(keys_in(one.command)) for one in decoded(entry))
-        if (left := left - (weight or 1)) <= 0:
+                key_count = sum(len(keys_in(operation.command)) for operation in decoded(entry))
+        left -= key_count or 1
+        if left <= 0:
             break
     return first
 
@@ -230,30 +249,52 @@ def log(
         source = EntrySource(peer, conditions.get("first", 0) if kept else None)
         members = partial(change_of_members, source.members_before, peer.stamp.gid)
         style = style_of(peer, **options, members=members, brief=form in ("table", "brief", "page"))
-        low, high, wanted = source.low, source.high, _with_days(Wanted(**conditions), source)
+        wanted = _with_days(Wanted(**conditions), source)
         if wanted.shard is not None and style.shards is None and not style.controller:
             raise ShardsUnknown
-        first, last = within or (max(low, wanted.first), high if wanted.last is None else min(high, wanted.last))
-        if within is None and (last - first <= alone or outcomes or kept or style.controller or peer.cut):
+
+        first, last = within or _wanted_range(wanted, source)
+        # Outcomes and a controller's words depend on earlier entries. And each further process would have to load the
+        # recent past, or copy a file that is cut off, for itself.
+        is_hard_to_share = outcomes or kept or style.controller or peer.cut
+        if within is None and (last - first <= alone or is_hard_to_share):
             readers = 1
         if wanted.tail is not None:
             first = _tail_begins(source.backwards(first, last), wanted, style, last, by_keys=form == "page")
-        heading = _heading(peer, style, wanted, low, high)
+        heading = _heading(peer, style, wanted, source.low, source.high)
         yield {"first": first, "last": last, "readers": readers, "heading": heading, **peer.warning()}
+
         writer = _Writer(peer.name, wanted, style, form)
         if style.controller:
-            writer.overhear(source.forwards(max(low, first - BLOCK), first - 1))
+            writer.overhear(source.forwards(max(source.low, first - BLOCK), first - 1))
         if outcomes:  # all at once: a state stays open meanwhile, and a slow reader must not pin its pages
             yield from list(writer.block(_with_outcomes(peer, style, first, last, form), last))
-        for start in () if outcomes else range(first + reader * BLOCK, last + 1, readers * BLOCK):
-            end = min(start + BLOCK - 1, last)
-            found = source.forwards(start, end)
-            yield from writer.block((one if isinstance(one, Gap) else (one, None) for one in found), end)
-            if not writer.left:
-                break
-        if damage := [gap for gap in writer.gaps if gap.damage]:
-            more = f"; and {len(damage) - 1} more places" if damage[1:] else ""
-            raise CorruptLog(f"log/entries: {damage[0].text}{more}")
+        else:
+            yield from _blocks(writer, source, range(first + reader * BLOCK, last + 1, readers * BLOCK), last)
+        _raise_for_damage(writer.gaps)
+
+
+def _wanted_range(wanted: Wanted, source: EntrySource) -> tuple[int, int]:
+    """Return the first and the last wanted index that the source has."""
+    last = source.high if wanted.last is None else min(source.high, wanted.last)
+    return max(source.low, wanted.first), last
+
+
+def _blocks(writer: _Writer, source: EntrySource, starts: range, last: int) -> Iterator[Row]:
+    """Yield the blocks that begin at `starts`, without outcomes, until the writer's limit is reached."""
+    for start in starts:
+        end = min(start + BLOCK - 1, last)
+        items = source.forwards(start, end)
+        yield from writer.block((item if isinstance(item, Gap) else (item, None) for item in items), end)
+        if not writer.left:
+            break
+
+
+def _raise_for_damage(gaps: list[Gap]) -> None:
+    """Raise `CorruptLog` unless all gaps come from a running peer's compaction."""
+    if damage := [gap for gap in gaps if gap.damage]:
+        more = f"; and {len(damage) - 1} more places" if len(damage) > 1 else ""
+        raise CorruptLog(f"log/entries: {damage[0].text}{more}")
 
 
 def _heading(peer: OpenPeer, style: Style, wanted: Wanted, low: int, high: int) -> list[str]:
@@ -349,18 +390,27 @@ class _Writer:
             return diagnostic(showable(entry, self._style), in_hex=self._style.in_hex or self._style.raw)
         row = describe(entry, self._style, self._narrator)
         if outcomes is not None:
-            for operation, outcome in zip(row.get("operations", ()), outcomes, strict=True):
-                operation["outcome"] = outcome
+            for operation_row, outcome in zip(row.get("operations", ()), outcomes, strict=True):
+                operation_row["outcome"] = outcome
         if self._form == "page" and "operations" in row:
-            for operation, one in zip(row["operations"], decoded(entry), strict=True):
-                operation["keys"] = [_key_name(key) for key in keys_in(one.command)]
+            for operation_row, operation in zip(row["operations"], decoded(entry), strict=True):
+                operation_row["keys"] = [_key_name(key) for key in keys_in(operation.command)]
         if self._wanted.of_operations and "operations" in row:
-            both = zip(row["operations"], decoded(entry), strict=True)
-            fitting = [(operation, one) for operation, one in both if self._wanted.fits(one, self._style)]
-            for operation, one in fitting:
-                operation["text"] = self._narrator.for_keys(one.command, self._wanted.wants) or operation["text"]
+            pairs = zip(row["operations"], decoded(entry), strict=True)
+            fitting = [
+                (operation_row, operation)
+                for operation_row, operation in pairs
+                if self._wanted.fits(operation, self._style)
+            ]
+            # A line may be cut, so the words of a transaction begin with the wanted keys.
+            for operation_row, operation in fitting:
+                operation_row["text"] = (
+                    self._narrator.for_keys(operation.command, self._wanted.wants) or operation_row["text"]
+                )
                 if outcomes is not None:
-                    operation["outcome"] = outcome_for_keys(one.command, operation["outcome"], self._wanted.wants)
-            if self._style.brief:
-                row["operations"] = [operation for operation, _ in fitting]
+                    operation_row["outcome"] = outcome_for_keys(
+                        operation.command, operation_row["outcome"], self._wanted.wants
+                    )
+            if self._style.brief:  # the full JSON keeps all operations of a matching entry
+                row["operations"] = [operation_row for operation_row, _ in fitting]
         return self._table.lines(row) if self._form == "table" else self._encode({"peer": self._peer, **row})

@@ -61,22 +61,25 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
         value = partial(record_in, view.machine, player.view)
         if (current := value(CURRENT)) is None:
             return {}
-        last, change = unpack_config(current), value(NEXT)
-        scope, then, past = scope_of(0, view.machine.record(player.view, 0)), None, None
+        latest = unpack_config(current)
+        change = value(NEXT)
+        scope = scope_of(0, view.machine.record(player.view, 0))
+        # The search goes from the newest configuration back. If none was in force yet, `past` ends as the oldest one.
+        in_force = past = None
         for key, payload in player.view.scan(versioned.ROWS, scope + PAST, prefix_stop(scope + PAST), reverse=True):
             past = unpack_past(versioned.decode_row(scope, key, payload).value)
             if at_ms is None or past.in_force_ms <= at_ms:
-                then = past.config
+                in_force = past.config
                 break
         return asdict(
             Controllers(
-                num=then.num if then else 0,
-                owners=then.shards if then else (),
-                shard_count=len(last.shards),
-                highest=max(last.num, unpack_change(change).config.num if change else 0),
-                sizes=tuple(map(len, last.groups.values())),
+                num=in_force.num if in_force else 0,
+                owners=in_force.shards if in_force else (),
+                shard_count=len(latest.shards),
+                highest=max(latest.num, unpack_change(change).config.num if change else 0),
+                sizes=tuple(map(len, latest.groups.values())),
                 tokens=(value(TOKENS) or b"").hex(),
-                first_owners=past.config.shards if past and not then else (),
+                first_owners=past.config.shards if past and not in_force else (),
             )
         )
 
@@ -118,23 +121,27 @@ def group_at(
 
 def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
     reach = reach_in(window.view)
-    committed, last = max(committed, reach.committed), max(reach.last, reach.stored.index)
+    committed = max(committed, reach.committed)
+    last = max(reach.last, reach.stored.index)
     start = window.start_at(at_ms)
-    index, undecided = start.at.index, 0
-    if index and not 0 < start.time_ms <= at_ms:
+    index = start.at.index
+    undecided = 0
+    may_start_too_late = index and not 0 < start.time_ms <= at_ms
+    if may_start_too_late:
         if window.first.index:  # a state without a time is no later than the next entry that has one
             times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
             if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
                 return GroupAt(earliest_ms=earliest_ms)
         else:
-            index = 0
+            index = 0  # the whole history is there, so the search can begin with the empty state
     for entry in window.entries(index + 1, last):
         if entry.time_ms > at_ms:
-            return GroupAt(index, entry.index <= committed, undecided)
-        undecided += entry.index > committed and entry.kind is EntryKind.COMMAND
+            return GroupAt(index, passed=entry.index <= committed, undecided=undecided)
+        if entry.index > committed and entry.kind is EntryKind.COMMAND:
+            undecided += 1
         if entry.index <= committed or with_undecided:
             index = entry.index
-    return GroupAt(index, False, undecided)
+    return GroupAt(index, passed=False, undecided=undecided)
 
 
 def _copy(player: Player, copy: ShardAt, at_ms: int, wanted: KeyRange, out: IO[bytes]) -> ShardAt:

@@ -23,22 +23,29 @@ from shardkv.tools.inspect.words import Row
 def outline(directory: Path, shards: int | None) -> Row:
     """The fields of `ask.outlines.Outline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
-        view, here = window.view, reach_in(window.view)
+        view = window.view
+        here = reach_in(view)
         if here.replaced:
             raise CorruptLog("a snapshot is replacing the log")
         source = EntrySource(peer, 1, window)
-        first = min(source.low, here.base.index + 1) if source.high else here.base.index + 1
-        digests, steps, timed = bytearray(), set[tuple[str, int, int]](), (0, 0)
+        first = here.base.index + 1
+        if source.high:  # it is not empty, and may have compacted entries too
+            first = min(source.low, first)
+        digests = bytearray()
+        steps: set[tuple[str, int, int]] = set()
+        last_command = time_ms = 0
         last = first - 1
         for last, entry in enumerate(source.forwards(first, here.last), first):
             if isinstance(entry, Gap) or entry.index != last:
                 raise CorruptLog(f"entry {last} cannot be read")
             digests += digest(entry)
             if entry.kind is EntryKind.COMMAND:
-                moves = (one for one in events_of(entry) if isinstance(one, Move))
-                steps.update((one.step, one.shard, one.num) for one in moves if one.step not in COPYING)
-                timed = entry.index, entry.time_ms
-        deque(view.state.scan(versioned.ROWS), 0)
+                for event in events_of(entry):
+                    if isinstance(event, Move) and event.step not in COPYING:
+                        steps.add((event.step, event.shard, event.num))
+                last_command = entry.index
+                time_ms = entry.time_ms
+        deque(view.state.scan(versioned.ROWS), 0)  # reads each row, so that a damaged one raises
         with window.player_at(here.last) as player:
             records = enumerate(player.machine.records(player.view, slice(None)))
         return {
@@ -46,13 +53,13 @@ def outline(directory: Path, shards: int | None) -> Row:
             "last": last,
             "replays_from": window.first.index,
             "digests": digests.hex(),
-            "last_command": timed[0],
-            "time_ms": timed[1],
+            "last_command": last_command,
+            "time_ms": time_ms,
             "has_exports": window.first.index > 0 and bool(kept_exports(directory)),
             "steps": sorted(steps),
             "copies": [
-                [shard, one.state.name.lower(), one.num, brought_by(one), one.changes, one.digest.hex()]
-                for shard, one in records
-                if one.state is not State.ABSENT
+                [shard, record.state.name.lower(), record.num, brought_by(record), record.changes, record.digest.hex()]
+                for shard, record in records
+                if record.state is not State.ABSENT
             ],
         }

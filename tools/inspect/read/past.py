@@ -211,16 +211,19 @@ class Past:
         there = reach_in(view)
         low, high = indexes(view.log)
         low = min(low, there.base.index + 1) if low <= high else there.base.index + 1
+        # The uncommitted tail of an export may have been overwritten since.
         last = there.last if source is self._peer else min(there.committed, there.last)
         if there.replaced:
             self._limits.append(f"a snapshot of index {there.stored.index} is replacing this log")
-            last = last if self._whole_log else min(last, read_hard(view.log).commit)
+            if not self._whole_log:
+                last = min(last, read_hard(view.log).commit)
         self._check_joint(view, there, name)
+
         window = Window(source, view, self._shards)
         kept = self._kept_from(window, there, low)
-        if self._since > kept > self._done:
+        if self._since > kept > self._done:  # the entries up to there are not wanted, so skipping them is no limit
             self._done, self._player = kept, None
-        elif self._done == 0 and low == 1:
+        elif self._done == 0 and low == 1:  # the log is complete, so it needs no stored state
             self._player = self._held.enter_context(own_state(source, self._shards))
             self.start = "an empty state"
             if source is not self._peer:
@@ -230,13 +233,16 @@ class Past:
             yield from self._entries(source, view, kept, quietly=True)
             yield from self._kept(window, there.stored.index)
         self.start = self.start or f"{name}, as of index {there.stored.index}"
+        # The peer's own log may still have entries that an export lacks.
         yield from self._entries(self._peer, view, low - 1, quietly=True)
         yield from self._entries(source, view, min(there.stored.index, last))
+
+        # Go on from this source's stored state, unless an earlier source has already led past it.
         if self._done <= there.stored.index and self._continues(view, there):
             self._skip_to(there.stored.index)
             self._held.close()
             self._player = stack.enter_context(overlaid(view))
-            self._held = stack.pop_all()
+            self._held = stack.pop_all()  # the player goes on into the next source, and still reads this one
             yield self._player
         yield from self._entries(source, view, last)
 

@@ -105,7 +105,7 @@ def members_before(engine: Engine, index: int) -> Membership | None:
 
 def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
     """The first batch of `readable_entries`."""
-    found: list[Entry | Gap] = []
+    batch: list[Entry | Gap] = []
     size = 0
     try:
         for entry in read_entries(txn, expected):
@@ -113,22 +113,23 @@ def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
             if index < expected:
                 raise StoreError(f"entry {index} stands in its place")
             if index > expected:
+                # A running peer may have compacted them since the last batch. Then its log now begins here.
                 compacted = read_base(txn)[0].index >= index - 1 and indexes(txn)[0] == index
                 why = "compacted just now" if compacted else "missing from the log"
-                found.append(Gap(expected, min(index - 1, last), why, not compacted))
+                batch.append(Gap(expected, min(index - 1, last), why, not compacted))
             if index <= last:
-                found.append(entry)
+                batch.append(entry)
             expected = index + 1
             size += entry.size_bytes
-            if index >= last or len(found) >= BATCH or size >= BATCH_BYTES:
+            if index >= last or len(batch) >= BATCH or size >= BATCH_BYTES:
                 break
     except StoreError as error:
         following = _first_readable(txn, range(expected, last + 1))
         if following is not None and following.index == expected:  # the damage is in a record beside it
-            return [*found, *read_entries(txn, expected, expected)]
+            return [*batch, *read_entries(txn, expected, expected)]
         why = error.why if isinstance(error, CorruptRecord) else str(error)
-        found.append(Gap(expected, last if following is None else following.index - 1, why))
-    return found
+        batch.append(Gap(expected, last if following is None else following.index - 1, why))
+    return batch
 
 
 def backwards(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:

@@ -106,24 +106,34 @@ def replay(
 def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     """The state at the wanted index, and its summary. Raises `NotThere` if the index cannot be reached, or is not
     committed and `uncommitted` is false."""
-    from shardkv.peer.exports import kept_exports  # which loads Trio
-
     here = reach(peer)
     target = replace(target, shards=shard_count(peer, target.shards))
     index = _index(target, here)
-    in_log = here.base.index == 0 and index <= here.last and not (here.replaced and index <= here.stored.index)
-    from_stored = target.export is None and not in_log
-    exports = kept_exports(peer.directory) if from_stored else {}
-    earlier = [path for number, path in exports.items() if here.base.index <= number < index]
-    # So the stored state is not just compared with itself.
-    if earlier and index == here.stored.index <= here.last and not here.replaced:
-        target, from_stored = replace(target, export=earlier[-1]), False
-    source = _from_start if not from_stored else _from_past if index < here.stored.index else _from_stored
+    is_replaced = here.replaced and index <= here.stored.index  # then the log may differ from what the snapshot has
+    log_suffices = here.base.index == 0 and index <= here.last and not is_replaced
+    if target.export is None and not log_suffices:
+        target = replace(target, export=_export_to_check_with(peer, here, index))
+    from_stored = target.export is None and not log_suffices
+    if not from_stored:
+        source = _from_start
+    elif index < here.stored.index:
+        source = _from_past
+    else:
+        source = _from_stored
     with source(peer, target) as reached:
-        player, here = reached.player, reached.here
-        known = target.shards is not None or peer.stamp.gid == 0
+        player = reached.player
+        here = reached.here  # a running peer may have gone on meanwhile
+        shards_known = target.shards is not None or peer.stamp.gid == 0
         then = Moment(
-            peer.name, peer.is_controller, player.at, here.stored, True, player.view, player.machine, here.last, known
+            peer.name,
+            peer.is_controller,
+            player.at,
+            here.stored,
+            True,
+            player.view,
+            player.machine,
+            here.last,
+            shards_known,
         )
         summary = _summary(then, reached, max(here.committed, target.committed))
         if peer.is_controller:
@@ -131,27 +141,43 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
         yield then, {**summary, **_comparison(peer, here, then, from_stored)}
 
 
+def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | None:
+    """Return the newest kept export from which the log leads to `index`, if that is the index of the stored state.
+
+    Without it, the stored state would just be compared with itself.
+    """
+    from shardkv.peer.exports import kept_exports  # which loads Trio
+
+    earlier = [path for number, path in kept_exports(peer.directory).items() if here.base.index <= number < index]
+    if earlier and index == here.stored.index <= here.last and not here.replaced:
+        return earlier[-1]
+    return None
+
+
 @contextmanager
 def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
     """A state before the stored one, from the kept past or the kept exports."""
-    to, begun = _index(target, here := reach(peer)), None
+    here = reach(peer)
+    to = _index(target, here)
+    earliest = None
     past = Past(peer, target.shards, since=to + 1)
     with closing(past.walk()) as steps:
         for step in steps:
-            player = step.player if isinstance(step, Step) else step if isinstance(step, Player) else None
-            if player is None:
+            player = step.player if isinstance(step, Step) else step
+            if not isinstance(player, Player):  # a gap, or an entry without a known state
                 continue
-            begun = player.at.index if begun is None else begun
+            if earliest is None:
+                earliest = player.at.index
             if player.at.index > to:
                 break
             if isinstance(step, Step) and player.at.index < to:
                 player.play(step.entry)
             if player.at.index == to:
-                yield _Reached(here, player, past.start.partition(", then ")[0], begun)
+                yield _Reached(here, player, past.start.partition(", then ")[0], earliest)
                 return
     if past.damaged:
         raise CorruptLog(f"index {to} cannot be reached: {'; '.join(past.limits)}")
-    why = f"the log begins after {here.base.index}, the earliest state is as of {begun}"
+    why = f"the log begins after {here.base.index}, the earliest state is as of {earliest}"
     raise NotThere(f"index {to} cannot be reached: {why}; give --export a file as of {to} or before")
 
 
@@ -171,7 +197,9 @@ def _index(target: Target, here: Reach) -> int:
 def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
     here = reach(peer)
     to = _index(target, here)
-    logs, folder, text = [(peer.log, to)], None, "an empty state"
+    logs = [(peer.log, to)]  # each with the last index to take from it
+    folder = None
+    text = "an empty state"
     with ExitStack() as stack:
         if target.export is not None:
             folder = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-"))) / "start"
@@ -188,22 +216,27 @@ def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
                     )
             else:
                 with peer.log.read() as txn:
-                    joins(txn, there.stored)
+                    joins(txn, there.stored)  # raises if the log contradicts the export
         player = stack.enter_context(own_state(peer, target.shards, folder))
         first = player.at.index
         if first > to:
             raise NotThere(f"index {to} cannot be reached from {text}")
         for log, last in logs:
-            for entry in readable_entries(log, player.at.index + 1, last):
-                if not isinstance(entry, Entry):
-                    break
-                need_shards(peer, target.shards, entry)
-                player.play(entry)
-            if (lacking := player.at.index + 1) <= last:
-                if log is peer.log and reach(peer).base.index >= lacking:
-                    raise NotThere(f"the peer has compacted entry {lacking} just now: try again")
-                raise CorruptLog(f"log/entries, record {lacking} is missing or damaged")
+            _play_through(peer, target.shards, player, log, last)
         yield _Reached(here, player, text, first)
+
+
+def _play_through(peer: OpenPeer, shards: int | None, player: Player, log: LmdbEngine, last: int) -> None:
+    """Apply `log` up to `last`. Raise `CorruptLog` at a gap, or `NotThere` if the running peer has just caused it."""
+    for entry in readable_entries(log, player.at.index + 1, last):
+        if not isinstance(entry, Entry):
+            break
+        need_shards(peer, shards, entry)
+        player.play(entry)
+    if (lacking := player.at.index + 1) <= last:
+        if log is peer.log and reach(peer).base.index >= lacking:
+            raise NotThere(f"the peer has compacted entry {lacking} just now: try again")
+        raise CorruptLog(f"log/entries, record {lacking} is missing or damaged")
 
 
 @contextmanager
@@ -292,14 +325,15 @@ def _unequal(
         keys = [head[0][versioned.SCOPE_BYTES :] for head in heads if head is not None]
         if not keys:
             return
+        # Both scans are sorted, so a side that is not at the lowest key lacks that key.
         key = min(keys)
-        found: list[bytes | None] = [None, None]
+        payloads: list[bytes | None] = [None, None]
         for side, head in enumerate(heads):
             if head is not None and head[0][versioned.SCOPE_BYTES :] == key:
-                found[side] = head[1]
+                payloads[side] = head[1]
                 heads[side] = next(streams[side], None)
-        if found[0] != found[1]:
-            yield key, found[0], found[1]
+        if payloads[0] != payloads[1]:
+            yield key, payloads[0], payloads[1]
 
 
 def _shard_text(record: ShardRecord) -> str:

@@ -126,8 +126,10 @@ class _Both:
         self._changes, self._state, self._names = changes, state, {table: _own(table) for table in tables}
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        found = self._changes.get(self._names[table], key)
-        return self._state.get(table, key) if found is None else None if found == _DELETED else found[1:]
+        change = self._changes.get(self._names[table], key)
+        if change is None:
+            return self._state.get(table, key)
+        return None if change == _DELETED else change[1:]
 
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False

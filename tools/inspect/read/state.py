@@ -183,13 +183,15 @@ def joins(log: ReadTxn, applied: LogId) -> bool:
     entries are removed at the end of that. Raises `CorruptLog` if the log contradicts the state."""
     base, _ = read_base(log)
     entry = next(read_entries(log, applied.index, applied.index), None)
-    there = base if applied.index == base.index else None if entry is None else entry.id
-    if there == applied:
+    in_log = None if entry is None else entry.id
+    if applied.index == base.index:  # the entry may be compacted, but the base keeps its position
+        in_log = base
+    if in_log == applied:
         return True
     intent = read_intent(log)
     if intent is not None and intent[0] == applied:
         return False
-    found = "nothing" if there is None else position(there)
+    found = "nothing" if in_log is None else position(in_log)
     raise CorruptLog(f"applied is {position(applied)}, but the log has {found} there")
 
 

@@ -33,23 +33,28 @@ def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes
     """(first index, count, CBOR) of entries with no edge between them, the newest first."""
     with peer.view() as view:
         assert view.log is not None
-        stored, (low, high) = checkpoint(view.state, view.machine.tables), indexes(view.log)
+        stored = checkpoint(view.state, view.machine.tables)
+        low, high = indexes(view.log)
 
     def logged(first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
-        found = backwards(peer.log, max(first, low, edges[0]), min(last, high, edges[-1]))
-        return ((one.index, 1, dumps_plain(pack_entry(one))) for one in found if isinstance(one, Entry))
+        entries = backwards(peer.log, max(first, low, edges[0]), min(last, high, edges[-1]))
+        return ((entry.index, 1, dumps_plain(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
 
     last = stored.at.index
     yield from logged(last + 1, high)
     with suppress(OSError):
         for piece in pieces_before(DiskFiles(peer.directory / FOLDER), stored):
             for payload in (payload for kind, payload in reversed(piece.frames) if kind == Kind.ENTRIES):
-                head = max(payload[0] - 0x96, 1)  # the size of the head of an array that is shorter than 65,536
-                count = int.from_bytes(payload[1:head], "big") or payload[0] - 0x80
-                if bisect_right(edges, last - count + 1) == bisect_right(edges, last):
-                    yield last - count + 1, count, payload[head:]
-                else:
-                    yield from ((one[1], 1, dumps_plain(one)) for one in reversed(loads_stored(payload)))
-                if (last := last - count) < edges[0]:
+                # A frame is a CBOR array of fewer than 65,536 entries. It begins with 0x80 plus their count, or with 0x98
+                # or 0x99 and the count in one or two more bytes.
+                head_bytes = max(payload[0] - 0x96, 1)
+                count = int.from_bytes(payload[1:head_bytes], "big") or payload[0] - 0x80
+                first = last - count + 1
+                if bisect_right(edges, first) == bisect_right(edges, last):
+                    yield first, count, payload[head_bytes:]
+                else:  # an edge divides the frame, so it must be decoded
+                    yield from ((packed[1], 1, dumps_plain(packed)) for packed in reversed(loads_stored(payload)))
+                last -= count
+                if last < edges[0]:
                     return
-    yield from logged(low, last)
+    yield from logged(low, last)  # the log may reach further back than the recent past

@@ -147,11 +147,13 @@ def _failed(peer: OpenPeer) -> Iterator[str]:
         if (number := failed_commit(engine.path)) is None or number < (last := engine.info().last_txnid):
             continue
         if "log" not in peer.engines:
-            yield from [kind] * (number > last)
+            if number > last:
+                yield kind
             continue
         with suppress(OSError), peer.log.read() as log:  # a later run may have written nothing to this database
             started_ms = max((line.time_ms for line in read_journal(log) if line.name == "start"), default=0)
-            yield from [kind] * (1000 * (engine.path / FAILED_FILE).stat().st_mtime >= started_ms)
+            if 1000 * (engine.path / FAILED_FILE).stat().st_mtime >= started_ms:
+                yield kind
 
 
 # --- the log ---------------------------------------------------------------------------------------------------------
@@ -192,25 +194,32 @@ def _shape(
     peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: Unapplied | None
 ) -> tuple[LogShape, Membership, Membership, Unapplied]:
     """The shape, the memberships at its commit index and at its end, and what follows the stored state."""
-    hard, intent = read_hard(log), read_intent(log)
-    applied, (base, members) = stored[0], read_base(log)
+    hard = read_hard(log)
+    intent = read_intent(log)
+    applied = stored[0]
+    base, members = read_base(log)
     first, ends = _terms(log, base)
     in_log = LogShape(peer.stamp.peer, 0, hard.term, 0, first, ends, ()).holds(applied)
-    if intent is not None and intent[0] == applied and not in_log:  # the next start empties the log
-        (base, members), first, ends, unapplied = stored, applied, (applied,), Unapplied()
-    elif applied > base and in_log:
+    is_installing = intent is not None and intent[0] == applied
+    if is_installing and not in_log:  # the next start empties the log
+        base, members = stored
+        first = applied
+        ends = (applied,)
+        unapplied = Unapplied()
+    elif applied > base and in_log:  # the state has the membership up to there, so fewer entries must be read
         base, members = stored
     if unapplied is None:
         unapplied = Unapplied()
         for entry in read_entries(log, base.index + 1):
             unapplied.see(entry)
+    # What is applied or compacted is committed, even if the stored commit index lags.
     commit = min(max(hard.commit, base.index), ends[-1].index)
-    agreed = [members, *(one for index, one in unapplied.members.items() if index <= commit)][-1]
+    agreed = [members, *(membership for index, membership in unapplied.members.items() if index <= commit)][-1]
     latest = [members, *unapplied.members.values()][-1]
     incarnation = max(peer.stamp.incarnation, agreed.incarnation_of(peer.stamp.peer) or 0)
     counts = hard.mode is Mode.VOTER
-    found = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
-    return found, agreed, latest, unapplied
+    result = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
+    return result, agreed, latest, unapplied
 
 
 def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
@@ -279,30 +288,36 @@ def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
 
 
 def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
-    current, following, repairs, restoring, *outcomes = records
-    past = unpack_repairs(repairs)
+    current, following, packed_repairs, restoring, *outcomes = records
+    repairs = unpack_repairs(packed_repairs)
     config = None if current is None else unpack_config(current)
     change = None if following is None else unpack_change(following)
-    num, shards = (0, ()) if config is None else (config.num, config.shards)
-    asked = () if change is None else change.config.shards
+    num = 0 if config is None else config.num
+    owners = () if config is None else config.shards
+    groups = {} if config is None else config.groups
+    wanted_owners = () if change is None else change.config.shards
+    repairs_in_force = repairs.until(num)
     return {
         "current": num,
         "posted": num if change is None else change.config.num,
         "cancelled": change is not None and bool(change.cancelled),
-        "open": [shard for shard, gid in enumerate(asked) if gid != (shards[shard] if shards else NOBODY)],
-        "groups": [] if config is None else [[gid, len(names)] for gid, names in config.groups.items()],
-        "owners": shards,
+        "open": [shard for shard, gid in enumerate(wanted_owners) if gid != (owners[shard] if owners else NOBODY)],
+        "groups": [[gid, len(names)] for gid, names in groups.items()],
+        "owners": owners,
         "accepts_loss": change is not None and change.cancelled is Cancel.ACCEPT_LOSS,
-        "epoch": past.epoch,
-        "retired": sorted(past.retired),
-        "repairs": [[one.kind, one.num, one.text] for one in past.until(num).made],
+        "epoch": repairs.epoch,
+        "retired": sorted(repairs.retired),
+        "repairs": [[repair.kind, repair.num, repair.text] for repair in repairs_in_force.made],
+        # A recovery is unfinished while it has no outcome, and one of its lost groups is still in the configuration.
         "recoveries": [
-            BegunRecovery.of(one)
-            for one, outcome in zip(past.asked, outcomes, strict=True)
-            if outcome is None and config is not None and config.groups.keys() & one.lost
+            BegunRecovery.of(request)
+            for request, outcome in zip(repairs.asked, outcomes, strict=True)
+            if outcome is None and groups.keys() & request.lost
         ],
-        "left_out": sorted(past.until(num).left_out),
-        "due": "" if num else pending_work(renewed, past.epoch, restoring),
+        "left_out": sorted(repairs_in_force.left_out),
+        # Only controllers without a configuration can be waiting for a rebuild or a restore.
+        "due": "" if num else pending_work(renewed, repairs.epoch, restoring),
+        # The record `next` stays after its change has come into force.
         "targets": sorted(change.config.groups) if change is not None and change.config.num > num else [],
     }
 

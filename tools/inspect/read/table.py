@@ -97,16 +97,18 @@ def fitted(line: str, width: int, *, fold: bool = False) -> str:
     from rich.cells import cell_len, set_cell_size
 
     words, _, after = line.partition("\t")
-    if line.startswith("--"):
+    if line.startswith("--"):  # a remark, and no operation
         return "\n".join(wrap(line, max(width, 20), subsequent_indent="-- ", break_on_hyphens=False))
     parts = [part for part in after.split("  ") if part]
-    for dispensable in () if fold else _DISPENSABLE:
-        if cell_len("  ".join([words, *parts])) > width:
-            parts = [part for part in parts if not dispensable.fullmatch(part)]
+    if not fold:
+        for dispensable in _DISPENSABLE:
+            if cell_len("  ".join([words, *parts])) > width:
+                parts = [part for part in parts if not dispensable.fullmatch(part)]
     if cell_len(whole := "  ".join([words, *parts])) <= width:
         return whole
     if cell_len(words) > width:
         words = set_cell_size(words, max(width - 3, 0)) + "..."
+    # The rest lines up with the operation, after the columns of index, term and time.
     columns = _COLUMNS.match(words)
     indent = " " * min(columns.end() if columns else 2, width // 2)
     rest = wrap("  ".join(parts), width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)

@@ -88,21 +88,27 @@ def trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared:
     `compared` is as of `ask.traces.read_trace`. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         head = heading(peer)
-        with suppress(StoreError, CodecError):
+        with suppress(StoreError, CodecError):  # a damaged log may have no shape, but still has entries to show
             head["shape"] = asdict(log_shape(peer))
         yield head
+        # A comparison needs only the entries, and neither the stored records nor the journal.
         if peer.stamp.gid == 0 and not peer.without_state and not compared:
             yield from _stored(peer)
         if "log" in peer.engines:
             with peer.log.read() as txn:
                 journal = [{"type": "journal", **asdict(record)} for record in (() if compared else read_journal(txn))]
             yield from journal
-            base = head["base"][1]
-            needed = min([base, *(first - 1 for gid, first, last in known if gid == peer.stamp.gid and last >= base)])
-            source = EntrySource(peer, 1 if needed else None, to_read=compared != "log")
-            yield from _entries(peer, source, source.compacted(needed * (compared != "log")), "kept", bool(compared))
+            needed = _last_unknown(known, peer.stamp.gid, head["base"][1])
+            reads_past = compared != "log"
+            source = EntrySource(peer, 1 if needed else None, to_read=reads_past)
+            yield from _entries(peer, source, source.compacted(needed if reads_past else 0), "kept", bool(compared))
             yield from _entries(peer, source, source.logged(), "run", bool(compared))
             yield {"type": "past", **source.reach()}
+
+
+def _last_unknown(known: Sequence[tuple[int, int, int]], gid: int, base: int) -> int:
+    """Return the last compacted index that the caller lacks, or 0. Only a known range that reaches `base` counts."""
+    return min([base, *(first - 1 for group, first, last in known if group == gid and last >= base)])
 
 
 def _entries(
@@ -110,31 +116,41 @@ def _entries(
 ) -> Iterator[Row]:
     run: Row | None = None
     digests: list[bytes] = []
-    chunks, controller = set[tuple[int, int]](), peer.stamp.gid == 0 and not compared
+    begun_copies: set[tuple[int, int]] = set()
+    decodes_records = peer.stamp.gid == 0 and not compared
     for entry in entries:
         if isinstance(entry, Gap):
-            gap = {"type": "gap", "index": entry.first, "last": entry.last, "term": 0, "time_ms": 0, "text": entry.text}
-            yield from [gap] * entry.damage
+            if entry.damage:  # else a running peer has just compacted them
+                yield {
+                    "type": "gap",
+                    "index": entry.first,
+                    "last": entry.last,
+                    "term": 0,
+                    "time_ms": 0,
+                    "text": entry.text,
+                }
             continue
-        index, term = entry.id.index, entry.id.term
+        term, index = entry.id
+        # A run ends with its term, at a gap, or when it has enough digests for one object.
         if run is None or run["term"] != term or run["last"] + 1 != index or len(digests) == BATCH:
             if run is not None:
                 yield run | {"digests": b"".join(digests).hex()}
                 digests.clear()
             run = {"type": kind, "first": index, "last": index, "term": term, "from_ms": 0, "to_ms": 0}
         run["last"] = index
-        digests += [digest(entry)] if compared else []
+        if compared:
+            digests.append(digest(entry))
         if entry.time_ms:
             run["from_ms"] = run["from_ms"] or entry.time_ms
             run["to_ms"] = entry.time_ms
-        for found in events_of(entry, controller=controller):
-            if isinstance(found, Move) and found.step in COPYING:
-                if found.step == PROBE or (found.shard, found.num) in chunks:
+        for event in events_of(entry, controller=decodes_records):
+            if isinstance(event, Move) and event.step in COPYING:
+                if event.step == PROBE or (event.shard, event.num) in begun_copies:
                     continue  # only the first rows and the first note of a move are of interest
-                chunks.add((found.shard, found.num))
-            if isinstance(found, Members):
-                found = replace(found, change=change_of_members(source.members_before, peer.stamp.gid, entry))
-            yield found.as_row()
+                begun_copies.add((event.shard, event.num))
+            if isinstance(event, Members):
+                event = replace(event, change=change_of_members(source.members_before, peer.stamp.gid, entry))
+            yield event.as_row()
     if run is not None:
         yield run | {"digests": b"".join(digests).hex()}
 

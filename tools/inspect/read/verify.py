@@ -248,26 +248,24 @@ def _check_log(
     log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: Compared
 ) -> Unapplied | None:
     """Returns what follows the stored state, if it has read that."""
-    assert report.owner is not None
-    read_boot(log)
-    for line in read_journal(log):
-        if line.owner not in (None, report.owner[3]):
-            report.findings.append(
-                f"log/journal has a line ({line.name}, term {line.term}) of another peer, incarnation {line.owner}"
-            )
+    read_boot(log)  # raises if the record is damaged
+    _check_journal(log, report)
     applied, _, _ = read_applied(meta)
     intent = read_intent(log)
+    # The state is already the snapshot's and the log is still the old one, so they cannot be compared.
     if intent is not None and intent[0] == applied:
         report.add("crash", [f"a snapshot at {position(applied)} is not installed completely: the next start does it"])
         return None
     hard = read_hard(log)
     base, _ = read_base(log)
     report.first = base.index + 1
-    digests, unapplied = bytearray(), Unapplied()
+    digests = bytearray()
+    unapplied = Unapplied()
     last = base
+    # What the log has at the applied index, and at the end that the hard state remembers.
     at_applied = base if base.index == applied.index else None
     at_end = base if hard.log_end.index <= base.index else None
-    compared_to = {"all": MAX_INT, True: max(hard.commit, applied.index)}.get(compared, 0)
+    last_digested = {"all": MAX_INT, True: max(hard.commit, applied.index)}.get(compared, 0)
     for entry in read_entries(log):
         term, index = at = entry.id
         if index != last.index + 1 or term < last.term:
@@ -280,20 +278,31 @@ def _check_log(
             at_applied = at
         if index == hard.log_end.index:
             at_end = at
-        if index <= compared_to:
+        if index <= last_digested:
             digests += digest(entry)
             if len(digests) >= DIGESTS_BYTES and compared == "all":
                 progress.tell({"first": report.first, "digests": digests.hex()})
                 report.first, digests = None, bytearray()
         if index > applied.index:
             unapplied.see(entry)
-        if REVOKE in entry.data and _revokes(entry):
+        if REVOKE in entry.data and _revokes(entry):  # searching the bytes saves decoding most entries
             report.revokes = True
-    else:
+    else:  # after a break, `last` is not the end of the log
         for kind, text in _positions(base, applied, at_applied, last, at_end, hard):
             report.add(kind, [text])
     report.digests = bytes(digests)
     return unapplied
+
+
+def _check_journal(log: ReadTxn, report: VerifyReport) -> None:
+    """Add a finding for each line of the journal that another incarnation has written."""
+    assert report.owner is not None
+    *_, incarnation = report.owner
+    for line in read_journal(log):
+        if line.owner not in (None, incarnation):
+            report.findings.append(
+                f"log/journal has a line ({line.name}, term {line.term}) of another peer, incarnation {line.owner}"
+            )
 
 
 def _revokes(entry: Entry) -> bool:
@@ -304,14 +313,16 @@ def _past(directory: Path, view: View, revokes: bool) -> Row:
     """The facts `kept`, and `revokes` also for the recent past. Damage ends the search: see `past_damage`."""
     if view.log is None:
         return {}
-    base, (low, high) = read_base(view.log)[0].index, indexes(view.log)
+    base = read_base(view.log)[0].index
+    low, high = indexes(view.log)
     first = low if high else base + 1
     with suppress(OSError, StoreError, CodecError):
         for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
             first = min(first, piece.before.at.index + 1)
             frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)
-            entries = piece.entries() if not revokes and any(REVOKE in payload for payload in frames) else ()
-            revokes = revokes or any(REVOKE in entry.data and _revokes(entry) for entry in entries)
+            # A piece is decoded only if it has the bytes of a revoke, which may also be part of a value.
+            if not revokes and any(REVOKE in payload for payload in frames):
+                revokes = any(REVOKE in entry.data and _revokes(entry) for entry in piece.entries())
     return {"kept": (first, base), "revokes": revokes}
 
 
@@ -325,31 +336,32 @@ def _positions(
             "log",
             f"the log ends at {position(last)}, it had reached {position(hard.log_end)}: {lost} entries are lost",
         )
-    elif at_end not in (hard.log_end, base):
+    elif at_end not in (hard.log_end, base):  # the base stands in for an end that is compacted
         yield "log", f"the log had reached {position(hard.log_end)}, now it has {position(at_end)} there"
-    if applied == ZERO != base:
-        yield "crash", NO_STATE
-    elif applied.index < base.index:
-        yield (
-            "old-state",
-            f"state/ is older than log/: applied {position(applied)} is before the log's base {position(base)}",
-        )
-    elif at_applied is None:
-        older = "log/ is older than state/: " if at_end is not None else ""
-        yield (
-            "old-log" if older else "log",
-            f"{older}applied {position(applied)} is after the last entry {position(last)}",
-        )
-    elif at_applied != applied:
-        older = "log/ is older than state/: " if at_applied.term < applied.term else ""
-        yield (
-            "old-log" if older else "log",
-            f"{older}applied is {position(applied)}, but the log has {position(at_applied)} there",
-        )
+    yield from _state_against_log(base, applied, at_applied, last, has_its_end=at_end is not None)
     if hard.commit > last.index:
         yield "log", f"commit {hard.commit} is after the last entry {position(last)}"
     if hard.term < last.term:
         yield "log", f"the term {hard.term} is lower than that of the last entry {position(last)}"
+
+
+def _state_against_log(
+    base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, *, has_its_end: bool
+) -> Iterator[tuple[Problem, str]]:
+    """Yield a problem if the log does not continue the state."""
+    if applied == ZERO != base:
+        yield "crash", NO_STATE
+    elif applied.index < base.index:
+        text = f"applied {position(applied)} is before the log's base {position(base)}"
+        yield "old-state", f"state/ is older than log/: {text}"
+    elif at_applied != applied:
+        if at_applied is None:
+            text = f"applied {position(applied)} is after the last entry {position(last)}"
+            is_old_copy = has_its_end  # a log that ends where its own hard state says has lost nothing to damage
+        else:
+            text = f"applied is {position(applied)}, but the log has {position(at_applied)} there"
+            is_old_copy = at_applied.term < applied.term  # a later leader has overwritten that entry
+        yield ("old-log", f"log/ is older than state/: {text}") if is_old_copy else ("log", text)
 
 
 # --- the state -------------------------------------------------------------------------------------------------------

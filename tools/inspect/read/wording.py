@@ -133,12 +133,16 @@ class Narrator:
     def for_keys(self, command: Command | None, wanted: Callable[[bytes], bool]) -> str | None:
         """A transaction that also has other keys, with the wanted ones first: the line may be cut. None for any other
         command."""
-        if not isinstance(command, Transact) or not (others := sum(not wanted(key) for key in command.keys)):
+        if not isinstance(command, Transact):
+            return None
+        others = sum(not wanted(key) for key in command.keys)
+        if not others:
             return None
         is_plain = not (
             command.checks or command.otherwise or any(isinstance(step, Transact) for step in command.steps)
         )
         if not is_plain and not _is_conditional_batch(command):
+            # Its steps depend on checks, so they stay whole and in their order.
             names = ", ".join(self._key(key) for key in sorted(command.keys) if wanted(key))
             return f"transact: (on {names}) {self._transaction(command)}"
         own = self._steps(step for step in command.steps if wanted(step.key))
@@ -191,7 +195,9 @@ class Narrator:
         key = self._key(step.key)
         match step:
             case SetStep(_, value, ttl):
-                lasts = "" if ttl is None else " keeping its ttl" if ttl == KEEP_TTL else f" for {span(ttl)}"
+                if ttl == KEEP_TTL:
+                    return f"put {key} = {self._value(value)} keeping its ttl"
+                lasts = "" if ttl is None else f" for {span(ttl)}"
                 return f"put {key} = {self._value(value)}{lasts}"
             case AddStep(_, amount):
                 return f"add {self._hide(b'%d' % amount) if self._hide else amount} to {key}"
@@ -201,8 +207,8 @@ class Narrator:
                 return f"keep {key} forever" if ttl is None else f"let {key} expire in {span(ttl)}"
             case ExpireIfStep(_, ttl, _, only, new):
                 text = f"let {key} expire in" if new is None else f"put {key} = {self._value(new)} for"
-                wanted = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
-                return f"{text} {span(ttl)}" + (wanted and f" if {wanted}")
+                conditions = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
+                return f"{text} {span(ttl)} if {conditions}" if conditions else f"{text} {span(ttl)}"
             case ExpiryStep():
                 return f"get the expiry of {key}"
             case DeleteStep():
@@ -227,13 +233,15 @@ def _fate_of(peer: int, old: Membership, new: Membership) -> str:
     if peer not in new.peers:
         return "removed"
     role = "a voter" if new.is_voter(peer) else "a learner"
-    if (added := new.addition_of(peer)) and not added.disk and not old.addition_of(peer):
+    added = new.addition_of(peer)
+    added_before = old.addition_of(peer)
+    if added and not added.disk and not added_before:
         return f"added as {role} at {added.address}"
     if peer not in old.peers:
         return f"added as {role}"
     if old.is_voter(peer) != new.is_voter(peer):
         return f"becomes {role}"
-    if added and added != old.addition_of(peer):
+    if added and added != added_before:
         return {0: "has its old disk shut out", GIVEN_UP: "gives up its disk"}.get(added.disk, "has a disk admitted")
     return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
 
@@ -252,7 +260,9 @@ def _is_holder(value: bytes) -> bool:
 
 
 def _condition(version: int | None) -> str:
-    return "" if version is None else f" if it has version {version}" if version else " if it is missing"
+    if version is None:
+        return ""
+    return f" if it has version {version}" if version else " if it is missing"
 
 
 def _move(command: Command) -> str:
@@ -279,7 +289,8 @@ def _move(command: Command) -> str:
             held = f", if it holds its {counted(len(shards) // 2, 'shard')}" if shards else ""
             return f"take the identity {identity:016x} unless the group has one{held}"
         case RaiseFloor(floor, only):
-            return f"give out only versions above {floor}" + f" in shard {only}" * (only is not None)
+            where = "" if only is None else f" in shard {only}"
+            return f"give out only versions above {floor}{where}"
     return ""
 
 
@@ -373,10 +384,7 @@ class _Records:
             grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
             return f"tokens are now: {', '.join(grants) or 'none'}"
         if key == self._repairs.REPAIRS:
-            epoch, retired, _, made, asked = self._repairs.unpack_repairs(value)
-            last = f"; the last one is change {made[-1].num}, {made[-1].text}" if made else ""
-            last += f"; request {asked[-1].id.hex()[:8]}: {asked[-1]}" if asked else ""
-            return f"repairs: epoch {epoch}, given up: {named('group', retired) if retired else 'no group'}{last}"
+            return self._repair_words(value)
         if key == self._first.RESTORING:
             return f"a restore begins: {safe(self._first.unpack_restoring(value)[0])}"
         if kind == "config":
@@ -389,6 +397,15 @@ class _Records:
             known = f"; its identity is {identity:016x}" if identity else ""
             return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}{known}"
         return ""
+
+    def _repair_words(self, value: bytes) -> str:
+        epoch, retired, _, made, asked = self._repairs.unpack_repairs(value)
+        text = f"repairs: epoch {epoch}, given up: {named('group', retired)}"
+        if made:
+            text += f"; the last one is change {made[-1].num}, {made[-1].text}"
+        if asked:
+            text += f"; request {asked[-1].id.hex()[:8]}: {asked[-1]}"
+        return text
 
     def _next(self, value: bytes) -> str:
         change = self._store.unpack_change(value)
@@ -458,21 +475,24 @@ def outcome_words(command: Command | None, outcome: Row) -> str:
 
 def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
     """The outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
+    # Only in a conditional batch can one key be written and another one not.
     if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
         return outcome
-    if (
-        outcome["code"] != "OK"
-        or outcome["effect"] == "duplicate"
-        or not isinstance(reply := outcome["fields"][0], list)
-    ):
+    if outcome["code"] != "OK" or outcome["effect"] == "duplicate":  # that holds for all its keys
+        return outcome
+    reply = outcome["fields"][0]
+    if not isinstance(reply, list):  # of a long reply, a session shows only the length
         return outcome
     own = [
         (step, result)
         for step, result in _steps_done(command, reply)
         if isinstance(step, Transact) and wanted(step.key)
     ]
-    steps, results = tuple(step for step, _ in own), [result for _, result in own]
-    part, result = own[0] if len(own) == 1 else (Transact((), steps), [True, *results])
+    if len(own) == 1:
+        part, result = own[0]
+    else:  # worded as a batch of only the wanted keys
+        part = Transact((), tuple(step for step, _ in own))
+        result = [True, *(result for _, result in own)]
     text = outcome["text"].replace(outcome_words(command, outcome), _transaction_words(part, result, outcome["effect"]))
     return outcome | {"text": text}
 
@@ -481,7 +501,11 @@ def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str
     if not isinstance(reply, list):
         return "answered, the reply is no longer known"
     wrote = effect != "none" and has_written(command, reply)
-    text = ("done" if wrote else "no change") if reply[0] else "check failed" + ", else done" * wrote
+    checks_held = reply[0]
+    if checks_held:
+        text = "done" if wrote else "no change"
+    else:
+        text = "check failed, else done" if wrote else "check failed"
     inner = [result[0] for step, result in _steps_done(command, reply) if isinstance(step, Transact) and step.checks]
     failed = [number for number, held in enumerate(inner, 1) if not held]
     return f"{text}, but {named('inner check', failed)} failed" if failed else text

@@ -61,7 +61,8 @@ def write_counts(
     them, which may leave out other writes. With `progress`, it also yields those reports.
     Raises `StoreError` if the peer's data cannot be read.
     """
-    wanted, watched = bytes.fromhex(prefix), None if key is None else bytes.fromhex(key)
+    wanted = bytes.fromhex(prefix)
+    watched = None if key is None else bytes.fromhex(key)
     author = cache(partial(token_name, directory=directory, earlier=names))
     with (
         open_peer(directory) as peer,
@@ -70,14 +71,18 @@ def write_counts(
     ):
         start = max(after, _start(window, after, around))
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
+        # The time matters only if the window begins later than the caller has asked for.
         start_ms = 0 if start == after or around else window.time_ms or next(times, None)
-        end, term = start, 0  # the term stays 0 until the first entry of interest
+        end = start
+        term = 0  # until the first entry of interest
         rows: list[list[object]] = []
         for entry in window.entries(start + 1, last):
             if around and entry.time_ms > around[1]:
                 break
             end = entry.index
-            yield from reports_at(end - start, last - start) if progress else ()
+            if progress:
+                yield from reports_at(end - start, last - start)
+            # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key.
             if not term and (wanted not in entry.data or (around and not _may_be_mass(entry))):
                 continue
             term = term or entry.term
@@ -177,7 +182,9 @@ def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes |
     named, created, overwritten and removed, the lowest and the highest changed key in hex, and what it did to the key
     `watched`.
     """
-    command, view, machine = decoded_operation(operation).command, player.view, player.machine
+    command = decoded_operation(operation).command
+    view = player.view
+    machine = player.machine
     if not isinstance(command, KeyCommand) or not (keys := [key for key in _keys(command) if key.startswith(prefix)]):
         player.do(operation)
         return None
@@ -186,24 +193,28 @@ def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes |
     names = [scope + key for key in keys]
     before = [view.get(ROWS, name) for name in names]
     assert isinstance(view, Overlay)
-    view.restore(
-        ROWS, list(zip(names, before, strict=True))
-    )  # it changes nothing, but the operation then reads from memory
+    # This changes nothing, but the operation then reads from memory.
+    view.restore(ROWS, list(zip(names, before, strict=True)))
     player.do(operation)
     created, overwritten, removed = list[bytes](), list[bytes](), list[bytes]()
     for key, name, old in zip(keys, names, before, strict=True):
         if (new := view.get(ROWS, name)) == old:
             continue
-        expires_ms = (
-            old and old[0] & 0x80 and decode_row(scope, key, old).expires_ms
-        )  # the bit marks a row that expires
-        if old is not None and not (expires_ms and expires_ms <= machine.record(view, shard).time_ms):
-            (removed if new is None else overwritten).append(key)
+        # The top bit marks a row that expires, so the others need no decoding.
+        expires_ms = old and old[0] & 0x80 and decode_row(scope, key, old).expires_ms
+        # An expired row may still be stored, but to clients its key was already gone.
+        was_live = old is not None and not (expires_ms and expires_ms <= machine.record(view, shard).time_ms)
+        if was_live and new is None:
+            removed.append(key)
+        elif was_live:
+            overwritten.append(key)
         elif new is not None:
             created.append(key)
     if not (changed := created + overwritten + removed):
         return None
-    to_key = "created" if watched in created else "destroyed" if watched in changed else ""
+    to_key = ""
+    if watched in changed:
+        to_key = "created" if watched in created else "destroyed"
     counts = map(len, (keys, created, overwritten, removed))
     return [*_kind(command), *counts, min(changed).hex(), max(changed).hex(), to_key]
 

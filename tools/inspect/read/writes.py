@@ -164,27 +164,34 @@ class _Stretches:
     def played(self, player: Player, entry: Entry) -> Iterator[Row]:
         """Apply an entry. A write is what changes a row, so a duplicate or a put whose condition fails is none."""
         count = player.machine.shard_count(player.view)
-        others: list[Operation] = []  # they are applied too, because all shards share the budget of an EXPIRE
+        unwatched: list[Operation] = []  # they are applied too, because all shards share the budget of an EXPIRE
         for operation in player.go_to(entry):
             command = decoded_operation(operation).command
-            named = None if command is None else shard_for(command, count)
-            if named is not None and self._only is not None and named not in self._only:
-                others.append(operation)
+            its_shard = None if command is None else shard_for(command, count)
+            if its_shard is not None and self._only is not None and its_shard not in self._only:
+                unwatched.append(operation)
                 continue
-            if others:
-                player.do_all(others)
-                others = []
-            before = self._rows(player, named, command)
+            if unwatched:
+                player.do_all(unwatched)
+                unwatched = []
+            before = self._rows(player, its_shard, command)
             player.do(operation)
-            for shard in list(self._open) if named is None else [named] if named < count else []:
-                record, old = player.machine.record(player.view, shard), self._open.get(shard)
-                if old is None:
-                    yield from self._begin(player, shard, record, installed=True) if record.state in _WHOLE else ()
-                elif record.state not in _WHOLE or brought_by(record) != brought_by(old):
-                    yield self._end(shard, "revoked" if isinstance(command, Revoke) else "deleted")
-                    yield from self._begin(player, shard, record, installed=True) if record.state in _WHOLE else ()
+            if its_shard is not None and its_shard >= count:  # the cluster has no such shard
+                continue
+            affected = list(self._open) if its_shard is None else [its_shard]
+            for shard in affected:
+                record = player.machine.record(player.view, shard)
+                old = self._open.get(shard)
+                is_whole = record.state in _WHOLE
+                # A shard that another change has brought is another copy, with a stretch of its own.
+                if old is None or not is_whole or brought_by(record) != brought_by(old):
+                    if old is not None:
+                        yield self._end(shard, "revoked" if isinstance(command, Revoke) else "deleted")
+                    if is_whole:
+                        yield from self._begin(player, shard, record, installed=True)
                 else:
-                    self._open[shard], rows = record, []
+                    self._open[shard] = record
+                    rows = []
                     if (record.changes, record.hash) != (old.changes, old.hash):
                         rows = _written(before, self._rows(player, shard, command), record.time_ms)
                         by = token_name(operation.token, self._directory)
@@ -192,7 +199,7 @@ class _Stretches:
                         yield {"shard": shard, "point": point, "rows": rows, "time_ms": entry.time_ms, "by": by}
                     if spared := _to_delete(command) - {row[0] for row in rows}:
                         yield {"shard": shard, "spared": sorted(spared)}
-        player.do_all(others)
+        player.do_all(unwatched)
         player.settle()
 
     def _rows(

@@ -48,29 +48,36 @@ def log_browser(
         return None, {}
     limits: list[str] = []
     log = ClusterLog(list(logs), None, {place: trace.name for place, trace in logs.items()}, limits.append)
+    # Only the shard groups divide the budget. The controllers, group 0, get one more share.
     groups = len({trace.gid for trace in traces} - {0}) or 1
     rows = log.entries("page", ALL_ENTRIES | hidden | {"outcomes": True, "tail": OPERATIONS_MAX // groups}, _encoded)
     entries, counts = _newest(rows, CHARS_MAX // groups)
-    for gid, total in sorted(log.totals.items()):
-        if total > counts[gid]:
-            limits.append(
-                f"group {gid}: this page has the newest {counts[gid]:,} of {total:,} entries; `shardkv inspect log` lists all"
-            )
+    limits += _omissions(log, counts)
     values = "are redacted: equal hashes mean equal values" if hidden else f"are cut after {PAGE_VALUE_BYTES:,} bytes"
     rest = {
         "limits": [*map(safe, [*limits, *log.limits]), f"values {values}", NOT_BY_KEY],
         "disks": [_disk(trace, traces) for trace in logs.values()],
-        "events": [
-            [one.time_ms, one.gid, one.term, STORY[one.kind], safe(f"{one.peer} {one.text}")]
-            for one in events
-            if one.kind in STORY and one.time_ms
-        ],
+        "events": [_event(event) for event in events if event.kind in STORY and event.time_ms],
         "configs": [_config(config) for config in configs if config.committed],
     }
     packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(entries)}]]".encode())).decode()
     markup = Path(__file__).with_name("log_browser.html").read_text(encoding="utf-8")
     forks = {gid: list(history.forks(hidden)) for gid, history in log.histories.items()}
     return Widget("Log entries", markup.replace("PACKED_DATA", packed)), forks
+
+
+def _omissions(log: ClusterLog, counts: Counter[int]) -> list[str]:
+    """Return a sentence for each group with more entries than the page has, which are `counts`."""
+    return [
+        f"group {gid}: this page has the newest {counts[gid]:,} of {total:,} entries; `shardkv inspect log` lists all"
+        for gid, total in sorted(log.totals.items())
+        if total > counts[gid]
+    ]
+
+
+def _event(event: Event) -> list[object]:
+    """Encode an event as the page's script reads it."""
+    return [event.time_ms, event.gid, event.term, STORY[event.kind], safe(f"{event.peer} {event.text}")]
 
 
 def _encoded(row: Row) -> Row:

@@ -99,25 +99,36 @@ def _needed_votes(
 ) -> list[HostEvent]:
     """The votes without which this leader had no majority. A voter may have voted for it too if its journal is
     missing, or no longer reaches back to the term. Then no other vote was certainly needed."""
-    own = (told for one in group for told in one.told if one is trace or told.index <= trace.head.base.index)
-    members = [
-        told.voters
-        for told in sorted(own, key=lambda told: told.index)
-        if isinstance(told, Members) and told.term < leader.term
-    ]
-    voters = [peer for peer, _ in (members[-1] if members else trace.head.voters or trace.head.membership)]
+    voters = _voters_before(leader.term, trace, group)
     votes: list[HostEvent] = []
     unknown = 0
-    by_peer = {one.head.peer: one for one in group}
+    by_peer = {other.head.peer: other for other in group}
+    vote_for_leader = "vote", leader.term, trace.head.peer
     for peer in voters:
         if peer == trace.head.peer:
             continue
         nodes = hosts[by_peer[peer].name] if peer in by_peer else []
-        vote = [n for n in nodes if n.kind == "vote" and n.term == leader.term and n.other == trace.head.peer]
-        reaches = bool(nodes) and (nodes[0].term < leader.term or nodes[0].kind == "start")
-        votes += vote
-        unknown += not vote and not reaches
-    return votes if len(votes) + unknown == len(voters) // 2 else []
+        its_votes = [node for node in nodes if (node.kind, node.term, node.other) == vote_for_leader]
+        journal_reaches_term = bool(nodes) and (nodes[0].term < leader.term or nodes[0].kind == "start")
+        votes += its_votes
+        if not its_votes and not journal_reaches_term:
+            unknown += 1
+    needed = len(voters) // 2  # besides the leader's own vote
+    return votes if len(votes) + unknown == needed else []
+
+
+def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> list[int]:
+    """Return the voters that the peer of `trace` knew when it stood for election in `term`."""
+    changes: list[Members] = []
+    for other in group:
+        for event in other.told:
+            # What this peer has compacted may still be in another log.
+            was_in_its_log = other is trace or event.index <= trace.head.base.index
+            if was_in_its_log and isinstance(event, Members) and event.term < term:
+                changes.append(event)
+    changes.sort(key=lambda change: change.index)
+    voters = changes[-1].voters if changes else trace.head.voters or trace.head.membership
+    return [peer for peer, _ in voters]
 
 
 def _append(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
@@ -155,26 +166,40 @@ def _entries(group: GroupHistory, hosts: dict[str, list[HostEvent]]) -> None:
 
 def _moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) -> None:
     """The steps of configuration changes, at the leaders that appended them."""
-    steps: dict[tuple[str, int, int, int], HostEvent] = {}
-    for group in (group for group in groups if not group.gaps(damaged=False)):
-        gid, leaders = group.gid, group.leaders
-        for told, committed in group.told:
-            if not isinstance(told, Move | ConfigRecord) or committed != "yes" or told.term not in leaders:
-                continue
-            step, shard = (told.step, told.shard) if isinstance(told, Move) else (told.record, 0)
-            key, host = (step, gid, shard, told.num), peer_name(gid, leaders[told.term])
-            where = f"shard {shard}, configuration {told.num}" if gid else f"{told.num}"
-            node = HostEvent(host, f"{clock(told.time_ms)} entry {told.index}: {step} {where}", "entry", told.term)
-            if step in _EARLIER and key not in steps and _append(hosts, host, told.term, node):
-                steps[key] = node
-    by_step = {(step, shard, num): node for (step, _, shard, num), node in steps.items()}
+    by_step = _insert_steps(groups, hosts)
     for (step, shard, num), node in by_step.items():
         for earlier in _EARLIER[step]:
             before = by_step.get((earlier, 0 if earlier in ("next", "current") else shard, num))
             if before is not None:
                 node.after.append(before)
+        # A configuration comes into force only after each of its shards is installed or kept.
         if step in ("install", "keep") and ("current", 0, num) in by_step:
             by_step["current", 0, num].after.append(node)
+
+
+def _insert_steps(
+    groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]
+) -> dict[tuple[str, int, int], HostEvent]:
+    """Insert the first committed entry of each step at its leader. Return the events by (step, shard, change).
+
+    The steps of the controllers have the shard 0.
+    """
+    steps: dict[tuple[str, int, int, int], HostEvent] = {}
+    for group in groups:
+        if group.gaps(damaged=False):  # then a repeat of a step could pass for its first entry
+            continue
+        leaders = group.leaders
+        for event, committed in group.told:
+            if not isinstance(event, Move | ConfigRecord) or committed != "yes" or event.term not in leaders:
+                continue
+            step, shard = (event.step, event.shard) if isinstance(event, Move) else (event.record, 0)
+            key = step, group.gid, shard, event.num
+            host = peer_name(group.gid, leaders[event.term])
+            where = f"shard {shard}, configuration {event.num}" if group.gid else f"{event.num}"
+            node = HostEvent(host, f"{clock(event.time_ms)} entry {event.index}: {step} {where}", "entry", event.term)
+            if step in _EARLIER and key not in steps and _append(hosts, host, event.term, node):
+                steps[key] = node
+    return {(step, shard, num): node for (step, _, shard, num), node in steps.items()}
 
 
 _EARLIER: dict[str, tuple[str, ...]] = {

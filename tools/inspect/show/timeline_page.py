@@ -105,18 +105,16 @@ def page(
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
     begin = min((event.time_ms for event in shown), default=0)
-    end = end_of(shown)
-    end = max([end, *(run["to_ms"] for trace in traces for run in (*trace.kept, *trace.runs) if shown)])
-    open_ms = max((event.time_ms for event in shown if event.is_interval and event.until_ms is None), default=0)
-    is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
-    edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
-    axis = Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
+    end = _last_time(shown, traces)
+    axis = _time_axis(shown, traces, begin, end)
     text = f"{_crashes(found, traces)} {len(shown)} events in {span(end - begin)}, from {clock(begin)} UTC."
     if len(shown) < len(found):
         text += f" Without a time: {len(found) - len(shown)} more."
     drawn = list(_drawn(found))
     lanes = [*_changes(configs, begin, axis.end), *_peers(traces, configs, drawn, begin, axis.end)]
-    hint = "Times are in UTC." + " Drag across the chart to list only the entries of that range." * bool(browser)
+    hint = "Times are in UTC."
+    if browser:
+        hint += " Drag across the chart to list only the entries of that range."
     blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _lost_leaders(shown) + hint, timed=True)]
     if steps := [event for event in shown if event.kind == "client"]:
         lane, grid = _steps(steps, begin)
@@ -128,21 +126,39 @@ def page(
         blocks.append(browser)
     groups = groups_of(traces)
     blocks.append(_logs(groups, forks or {}))
-    blocks += (_side_by_side(groups[gid], fork) for gid, some in sorted((forks or {}).items()) for fork in some)
+    for gid, its_forks in sorted((forks or {}).items()):
+        blocks += (_side_by_side(groups[gid], fork) for fork in its_forks)
     if configs:
         blocks.append(_shards(configs))
     blocks.append(_events([event for event in found if event.kind != "client"], begin))
     return Page(f"What happened in cluster {traces[0].head.cluster[:8]}", blocks, text)
 
 
-def _drawn(found: Sequence[Event]) -> Iterator[Event]:
+def _last_time(shown: Sequence[Event], traces: Sequence[PeerTrace]) -> int:
+    """Return the time of the last event or entry."""
+    end = end_of(shown)
+    if not shown:  # the chart then begins at 0, and an entry's time would stretch it over decades
+        return end
+    return max([end, *(run["to_ms"] for trace in traces for run in (*trace.kept, *trace.runs))])
+
+
+def _time_axis(shown: Sequence[Event], traces: Sequence[PeerTrace], begin: int, end: int) -> Axis:
+    """Return the chart's axis, with room for the last crash that no start follows."""
+    open_ms = max((event.time_ms for event in shown if event.is_interval and event.until_ms is None), default=0)
+    is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
+    edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
+    return Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
+
+
+def _drawn(events: Sequence[Event]) -> Iterator[Event]:
     """Yield the events that have a place in the chart. An entry goes to the lane of the disk that has led its term."""
-    elections = {(event.gid, event.term): event for event in found if event.kind == "leader"}
-    for event in found:
+    elections = {(event.gid, event.term): event for event in events if event.kind == "leader"}
+    for event in events:
         election = elections.get((event.gid, event.term), event)
         if event.kind == "leader" and not event.boot and event.place():
+            # No journal has this election, only an entry. The leadership lasted at most until the next one.
             successors = (
-                one.place() for (gid, term), one in elections.items() if gid == event.gid and term > event.term
+                later.place() for (gid, term), later in elections.items() if gid == event.gid and term > event.term
             )
             yield replace(event, time_ms=event.place(), until_ms=min(successors, default=None))
         elif event.time_ms:
@@ -152,23 +168,26 @@ def _drawn(found: Sequence[Event]) -> Iterator[Event]:
 def _crashes(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
     crashed = [event.peer for event in found if event.kind == "crash"]
     elections = counted(sum(event.kind == "leader" for event in found), "election")
-    who = f" on {len(set(crashed))} of {counted(len(traces), 'peer')}" * bool(crashed)
+    who = f" on {len(set(crashed))} of {counted(len(traces), 'peer')}" if crashed else ""
     return f"The disks record {counted(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
 
 
 def _lost_leaders(shown: Sequence[Event]) -> str:
     """Explain the last few leaders that lost their group while their process lived."""
-    found: dict[tuple[str, int], str] = {}
-    for one in shown:
-        if one.kind == "deposed":
-            found[one.peer, one.term] = _DEPOSED[one.cause]
-        elif one.kind == "pause" or one.cause == NO_MAJORITY:
-            found.setdefault((one.peer, one.term), "was paused" if one.kind == "pause" else _ALONE)
-        elif one.kind == "stop" and found.get((one.peer, one.term)) == _ALONE:  # the whole group was being stopped
-            del found[one.peer, one.term]
-    told = [f"{peer}, the leader of term {term}, {what}. " for (peer, term), what in found.items()]
-    earlier = len(told) - EXPLAINED_MAX
-    return "".join(told[-EXPLAINED_MAX:]) + f"The list of events has {earlier} more such leaders. " * (earlier > 0)
+    fates: dict[tuple[str, int], str] = {}
+    for event in shown:
+        if event.kind == "deposed":
+            fates[event.peer, event.term] = _DEPOSED[event.cause]
+        elif event.kind == "pause" or event.cause == NO_MAJORITY:
+            fates.setdefault((event.peer, event.term), "was paused" if event.kind == "pause" else _ALONE)
+        elif (
+            event.kind == "stop" and fates.get((event.peer, event.term)) == _ALONE
+        ):  # the whole group was being stopped
+            del fates[event.peer, event.term]
+    sentences = [f"{peer}, the leader of term {term}, {what}. " for (peer, term), what in fates.items()]
+    earlier = len(sentences) - EXPLAINED_MAX
+    more = f"The list of events has {earlier} more such leaders. " if earlier > 0 else ""
+    return "".join(sentences[-EXPLAINED_MAX:]) + more
 
 
 def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
@@ -177,16 +196,20 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
     def at(time_ms: int | None) -> float:
         return end if time_ms is None else max(time_ms - begin, 0) / 1000
 
-    known = [config for config in configs if config.in_force_ms]
+    in_force = [config for config in configs if config.in_force_ms]
+    ends_ms = [successor.in_force_ms for successor in in_force[1:]]
     spans = [
-        Span("config", at(config.in_force_ms), at(later), f"{config.num} is in force", str(config.num))
-        for config, later in zip(known, [*(config.in_force_ms for config in known), None][1:], strict=True)
+        Span("config", at(config.in_force_ms), at(end_ms), f"{config.num} is in force", str(config.num))
+        for config, end_ms in zip(in_force, [*ends_ms, None], strict=False)
     ]
     for config in configs:
         if config.posted_ms and (config.moves or config.cancelled):
             took = f" (in {span(config.in_force_ms - config.posted_ms)})" if config.in_force_ms else ""
             text = f"{config.num} is posted: {len(config.moves)} shards move{took}"
-            text += ", cancelled" * bool(config.cancelled) + ", not finished" * (not config.finished)
+            if config.cancelled:
+                text += ", cancelled"
+            if not config.finished:
+                text += ", not finished"
             spans.append(Span("move", at(config.posted_ms), at(config.in_force_ms), text))
     if spans:
         yield Lane("configuration", spans)
@@ -199,17 +222,24 @@ def _peers(
     events: dict[str, list[Event]] = {trace.name: [] for trace in traces}
     for event in shown:
         events.setdefault(event.peer, []).append(event)
-    named = {(int(gid), name) for config in configs for gid, names in config.groups.items() for name in names}
-    for gid in sorted({trace.gid for trace in traces} | {gid for gid, _ in named}):
+    configured = {(int(gid), name) for config in configs for gid, names in config.groups.items() for name in names}
+    for gid in sorted({trace.gid for trace in traces} | {gid for gid, _ in configured}):
         group = [trace for trace in traces if trace.gid == gid]
-        members = _members(group) or {name: True for its, name in sorted(named) if its == gid}
+        # A configuration names the peers as of the group's join, so it counts only if no log names any.
+        members = _members(group) or {name: True for its_gid, name in sorted(configured) if its_gid == gid}
         for trace in group:
             is_member = members.get(peer_name(gid, trace.head.peer), True)
             name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
             yield Lane(name, _life(events[trace.name], begin, end), group_name(gid))
-        for name in sorted(members.keys() - {trace.name for trace in group} - _removed_ones(group, members)):
-            kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
-            yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_name(gid))
+        yield from _without_disk(gid, group, members, end)
+
+
+def _without_disk(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float) -> Iterator[Lane]:
+    """Yield a lane for each present or former member whose disk was not read."""
+    with_disk = {trace.name for trace in group} | _removed_ones(group, members)
+    for name in sorted(members.keys() - with_disk):
+        kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
+        yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_name(gid))
 
 
 def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
@@ -236,19 +266,21 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
     signs = {kind.name for kind in SIGNS}
     bars: list[Span] = []
     marks: list[Span] = []
-    changes = []
+    role_changes = []
     for event in events:
         since, until = at(event.time_ms), at(event.until_ms)
         if event.kind == "leader" and not event.boot:  # only its entry is left, which may be from an earlier disk
             text = f"was elected in term {event.term}; how long it led is unknown, because its journal is missing"
             bars.append(Span("unknown", since, until, text, f"term {event.term}, end unknown"))
         elif event.kind in ROLE_AFTER:
-            changes.append((since, ROLE_AFTER[event.kind], event.term))
+            role_changes.append((since, ROLE_AFTER[event.kind], event.term))
         if event.kind == "deposed":
             bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
         elif event.cause == NO_MAJORITY:
             marks.append(Span(NO_MAJORITY, since, None, event.text))
         elif event.kind == "crash" and event.is_interval:
+            # A crash leaves no record. It probably lies between the last sign of life and when the peer was missed or
+            # started again, so its sign goes in the middle.
             missed = at(event.likely_until_ms or event.until_ms)
             bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "unknown"))
             if event.likely_until_ms:
@@ -256,9 +288,9 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
             marks.append(Span("crash", (since + missed) / 2, None, event.text))
         elif event.kind in signs:
             marks.append(Span(event.kind, since, None, event.text))
-    if not changes:
+    if not role_changes:
         bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
-    return [*roles(changes, end, begin), *bars, *marks]
+    return [*roles(role_changes, end, begin), *bars, *marks]
 
 
 def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:
@@ -337,7 +369,8 @@ def _shards(configs: Sequence[Configuration]) -> Lanes:
             owner = f"group {gid}" if gid else "no group"
             text = f"gives the shards {ranges(shards)} to {owner}"
             spans.append(Span(str(gid), shards[0], shards[-1] + 1, text, owner))
-        lanes.append(Lane(f"configuration {config.num}" + " (posted)" * (not config.finished), spans))
+        posted = "" if config.finished else " (posted)"
+        lanes.append(Lane(f"configuration {config.num}{posted}", spans))
     groups = sorted({gid for config in configs for gid in config.shards})
     kinds = [Kind(str(gid), f"group {gid}" if gid else "no group", colour=gid or QUIET) for gid in groups]
     text = f"The last {CONFIGS_MAX} of {len(configs)} configurations." if len(configs) > CONFIGS_MAX else ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from pathlib import Path
 
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, SeenPeer, Verdict, listed
@@ -20,27 +20,31 @@ _RESERVATIONS = {
 
 def headline(verdict: Verdict) -> str:
     """The result in one line: the faults, then what has no service, what is unfinished, and what was given up."""
-    kinds = {found.kind for found in verdict.findings}
-    if verdict.result == "faulty":
-        faults = sum(found.severity == "fault" for found in verdict.findings)
-        words = [f"{counted(faults, 'fault')}.", *[f"Look at {listed(verdict.suspects)}."] * bool(verdict.suspects)]
-    elif verdict.result == "partial":
-        seen = any(peer.gid is not None for peer in verdict.peers)
-        words = ["Not everything was checked. What was seen shows no fault." if seen else "Nothing could be checked."]
-    elif "accepted-loss" in kinds:
-        words = ["No fault."]
-    elif "unreadable" in kinds:
-        words = ["Fine: the logs and states that were read show no loss. Some of the recent past is unreadable."]
-    elif "not-read" in kinds:
-        words = ["Fine: the disks that were read show no loss."]
-    else:
-        words = ["Fine: everything was seen and checked, and the disks show no loss."]
-    if any(found.kind == "unfinished" and found.severity == "fault" for found in verdict.findings):
-        words.append("An operation waits for you.")
+    kinds = {finding.kind for finding in verdict.findings}
+    sentences = [_result(verdict, kinds)]
+    if any(finding.kind == "unfinished" and finding.severity == "fault" for finding in verdict.findings):
+        sentences.append("An operation waits for you.")
     elif "unfinished-change" in kinds:
-        words.append("A change is not finished.")
-    told = (found.text for found in verdict.findings if found.kind in ("not-served", "accepted-loss"))
-    return " ".join([*words, *(f"{text[0].upper()}{text[1:]}." for text in told)])
+        sentences.append("A change is not finished.")
+    reservations = (finding.text for finding in verdict.findings if finding.kind in ("not-served", "accepted-loss"))
+    return " ".join([*sentences, *(f"{text[0].upper()}{text[1:]}." for text in reservations)])
+
+
+def _result(verdict: Verdict, kinds: Container[str]) -> str:
+    """Word the result, claiming no more than was checked. `kinds` are those of the findings."""
+    if verdict.result == "faulty":
+        faults = counted(sum(finding.severity == "fault" for finding in verdict.findings), "fault")
+        return f"{faults}. Look at {listed(verdict.suspects)}." if verdict.suspects else f"{faults}."
+    if verdict.result == "partial":
+        any_read = any(peer.gid is not None for peer in verdict.peers)
+        return "Not everything was checked. What was seen shows no fault." if any_read else "Nothing could be checked."
+    if "accepted-loss" in kinds:  # it is no fault, but "no loss" would be false
+        return "No fault."
+    if "unreadable" in kinds:
+        return "Fine: the logs and states that were read show no loss. Some of the recent past is unreadable."
+    if "not-read" in kinds:
+        return "Fine: the disks that were read show no loss."
+    return "Fine: everything was seen and checked, and the disks show no loss."
 
 
 def heading(verdict: Verdict) -> tuple[str, bool | None]:
@@ -56,20 +60,26 @@ def heading(verdict: Verdict) -> tuple[str, bool | None]:
 def what_was_seen(verdict: Verdict) -> str:
     """Which places were read, and which of their entries were not compared."""
     read = [peer for peer in verdict.peers if peer.gid is not None]
+    # A folder of `shardkv.open` has neither a cluster nor a log.
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
         return f"Read the folder {read[0].place}."
     groups = sorted({peer.gid for peer in read if peer.gid is not None})
     text = f"Read {counted(len(read), 'peer')}"
-    text += f" of group{'s' * (len(groups) > 1)} {listed(groups)}" if groups else ""
-    text += f", cluster {verdict.cluster[:8]}" if verdict.cluster else ""
-    text += "" if verdict.configuration is None else f". Configuration {verdict.configuration} is in force"
+    if groups:
+        noun = "groups" if len(groups) > 1 else "group"
+        text += f" of {noun} {listed(groups)}"
+    if verdict.cluster:
+        text += f", cluster {verdict.cluster[:8]}"
+    if verdict.configuration is not None:
+        text += f". Configuration {verdict.configuration} is in force"
     return f"{text}." + "".join(f" In {gap}." for gap in verdict.gaps)
 
 
 def cells(peer: SeenPeer, verdict: Verdict) -> tuple[str, ...]:
     """A row under `COLUMNS`."""
-    state = "not usable" if peer.running is None else "running" if peer.running else "stopped"
-    state += ", suspect" if peer.name in verdict.suspects else ""
+    state = {None: "not usable", True: "running", False: "stopped"}[peer.running]
+    if peer.name in verdict.suspects:
+        state += ", suspect"
     numbers = (peer.term, peer.last and position(peer.last), peer.committed)
     return peer.name, state, *("-" if number is None else str(number) for number in numbers)
 
@@ -100,19 +110,24 @@ def _crashes(counts: dict[str, int]) -> str:
 def lines(verdict: Verdict) -> Iterator[str]:
     """All of it, for a terminal."""
     yield headline(verdict)
-    spaced = True
-    for found in verdict.findings:
-        more = list(details(found))
-        yield from [""] * (spaced or bool(more))
-        yield f"{HEADS[found.severity]}  {title(found, verdict)}"
-        yield from (f"  {word + ':':<14}{text}" for word, text in more)
-        spaced = bool(more)
+    needs_space = True
+    for finding in verdict.findings:
+        its_details = list(details(finding))
+        if needs_space or its_details:  # only findings of a single line stand together
+            yield ""
+        yield f"{HEADS[finding.severity]}  {title(finding, verdict)}"
+        yield from (f"  {word + ':':<14}{text}" for word, text in its_details)
+        needs_space = bool(its_details)
     yield ""
     yield what_was_seen(verdict)
     if any(peer.crashes is not None for peer in verdict.peers):
         yield _crashes({peer.name: peer.crashes for peer in verdict.peers if peer.crashes})
-    if any(peer.last for peer in verdict.peers):
-        rows = [COLUMNS, *(cells(peer, verdict) for peer in verdict.peers)]
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        for row in rows:
-            yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+    if any(peer.last for peer in verdict.peers):  # without a log, the table would have no numbers
+        yield from _peer_table(verdict)
+
+
+def _peer_table(verdict: Verdict) -> Iterator[str]:
+    rows = [COLUMNS, *(cells(peer, verdict) for peer in verdict.peers)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

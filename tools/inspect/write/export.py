@@ -123,32 +123,36 @@ class ExportReader(FrameReader):
 
     def records(self) -> Iterator[tuple[str, str, bytes, bytes]]:
         """(kind of the environment, table, key, payload) of each record, in the order of the file."""
-        here: int | None = None
+        in_table: int | None = None  # the number of records so far; None between tables
         records = 0
-        last = b""
+        last_key = b""
         while True:
             at = self._offset
             frame, body = self._frame()
             try:
                 match frame:
-                    case b"T" if here is None:
-                        here, last = 0, b""
+                    case b"T" if in_table is None:  # a table begins
+                        in_table = 0
+                        last_key = b""
                         kind, table = map(_text, array(loads(body, ITEMS_MAX), 2))
                         self.tables.append([kind, table])
-                    case b"R" if here is not None:
-                        stop = 2 + int.from_bytes(body[:2], "big")
-                        key = body[2:stop]
-                        if not last < key or len(key) > MAX_KEY_BYTES or len(body) < stop:
+                    case b"R" if in_table is not None:  # a record: the length of its key, the key, the payload
+                        key_end = 2 + int.from_bytes(body[:2], "big")
+                        key = body[2:key_end]
+                        if not last_key < key or len(key) > MAX_KEY_BYTES or len(body) < key_end:
                             raise CodecError(f"a record whose key does not follow the one before: {key!r:.40}")
-                        if len(body) - stop > ITEMS_MAX and table.partition("@")[0] in _CBOR_TABLES:
-                            find_end(body, stop, ITEMS_MAX)
-                        here, last, records = here + 1, key, records + 1
-                        yield kind, table, key, body[stop:]
-                    case b"E" if here is not None:
-                        if (said := loads(body, ITEMS_MAX)) != [here]:
-                            raise CodecError(f"the table has {here} records, its end says {said!r:.40}")
-                        here = None
-                    case b"Z" if here is None:
+                        # Refuse a record that would take too much memory to decode. An item has at least one byte.
+                        if len(body) - key_end > ITEMS_MAX and table.partition("@")[0] in _CBOR_TABLES:
+                            find_end(body, key_end, ITEMS_MAX)
+                        in_table += 1
+                        records += 1
+                        last_key = key
+                        yield kind, table, key, body[key_end:]
+                    case b"E" if in_table is not None:  # the table ends
+                        if (said := loads(body, ITEMS_MAX)) != [in_table]:
+                            raise CodecError(f"the table has {in_table} records, its end says {said!r:.40}")
+                        in_table = None
+                    case b"Z" if in_table is None:  # the trailer
                         if loads(body, ITEMS_MAX) != [len(self.tables), records, self._before.digest()]:
                             raise CodecError("the counts or the SHA-256 in the trailer are wrong")
                         break
@@ -425,9 +429,28 @@ def restore_peer(file: Path, directory: Path) -> Row:
     if (is_old := _is_old_export(file)) or not any(stamp.cluster):
         warning = f"{file} {NO_FLOOR if is_old else OF_FOLDER}"
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
-    folder, name = directory.parent, peer_name(stamp.gid, stamp.peer)
+    folder = directory.parent
+    name = peer_name(stamp.gid, stamp.peer)
     if directory.name != name:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
+    manifest = _manifest_for(file, folder, stamp)
+    # The controllers' level is the cluster's. They are imported first, and leave this origin if it has floors.
+    has_floor = manifest.origin.kind == "import" or level_of(stamp.version) >= features.FLOORS
+    if has_floor:
+        _must_be_stopped(folder, manifest)
+
+    def admit(made: Path) -> None:
+        """The manifest comes first: after a crash, no peer may be there that `up` would start without its floor."""
+        with open_peer(made) as peer, peer.view() as view:
+            new = _with_peer(manifest, folder, peer, view)
+        write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
+
+    imported = import_peer(file, directory, manifest.cluster, admit)
+    return {**imported, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
+
+
+def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
+    """Return the manifest in `folder`, or a new one. Raise `CannotOpen` if the export may not join that cluster."""
     try:
         manifest = read_manifest(folder)
     except SettingsError as error:
@@ -439,22 +462,9 @@ def restore_peer(file: Path, directory: Path) -> Row:
         raise CannotOpen(
             f"{file} is from the cluster in {folder}: import it into another folder, or give --same-cluster"
         )
-    before = manifest.origin if manifest.origin.kind == "import" else None
-    if before is not None and before.name != stamp.cluster.hex():
+    if manifest.origin.kind == "import" and manifest.origin.name != stamp.cluster.hex():
         raise CannotOpen(f"{file} does not fit the exports in {folder}: it is from another cluster")
-    # The controllers' level is the cluster's.
-    has_floor = before is not None or level_of(stamp.version) >= features.FLOORS
-    if has_floor:
-        _must_be_stopped(folder, manifest)
-
-    def admit(made: Path) -> None:
-        """The manifest comes first: after a crash, no peer may be there that `up` would start without its floor."""
-        with open_peer(made) as peer, peer.view() as view:
-            new = _with_peer(manifest, folder, peer, view)
-        write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
-
-    found = import_peer(file, directory, manifest.cluster, admit)
-    return {**found, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
+    return manifest
 
 
 def _must_be_stopped(folder: Path, manifest: Manifest) -> None:
@@ -494,16 +504,18 @@ def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> 
     # Exports of one group may differ about its members. Those that were imported stay, and those of this one come.
     known = {**dict(members.voters), **dict(members.learners), **group.incarnation_by_peer}
     known = {
-        one: disk
-        for one, disk in known.items()
-        if not members.has_removed(one) or (folder / peer_name(gid, one)).exists()
+        member: incarnation
+        for member, incarnation in known.items()
+        if not members.has_removed(member) or (folder / peer_name(gid, member)).exists()
     }
     known[number] = peer.stamp.incarnation
-    used = {int(text.rpartition(":")[2]) for other in manifest.groups.values() for text in other.addresses}
-    ports, numbers = iter(free_ports(len(known), frozenset(used))), tuple(sorted(known))
-    addresses = tuple(group.address_by_peer.get(one) or f"127.0.0.1:{next(ports)}" for one in numbers)
+    used_ports = {int(text.rpartition(":")[2]) for other in manifest.groups.values() for text in other.addresses}
+    ports = iter(free_ports(len(known), frozenset(used_ports)))
+    numbers = tuple(sorted(known))
+    addresses = tuple(group.address_by_peer.get(member) or f"127.0.0.1:{next(ports)}" for member in numbers)
     group = replace(group, addresses=addresses, incarnations=tuple(map(known.__getitem__, numbers)), numbers=numbers)
     manifest = manifest.with_group(gid, group)
+    # A shard group shows the number of shards, and a controller the kind of the controllers' store.
     if gid:
         return replace(manifest, shards=view.machine.shard_count(view.state))
     return replace(manifest, store="kvraft" if view.log is not None else "kvsrv")

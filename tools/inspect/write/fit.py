@@ -43,16 +43,21 @@ def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
     """Compare these stopped peers, which are by gid. Raises `StoreError` and `CodecError`."""
     ends = {gid: _ends(paths) for gid, paths in directories.items()}
     newest, certain = (peer.facts if peer and peer.facts.stages else None for peer in ends.pop(0, (None, None)))
-    if newest is None or not newest.stages:
+    if newest is None or not newest.stages:  # without the controllers' records there is nothing to compare with
         return Fit("", 0, 0)
-    shards, stage = len({shard for _, shard, _, _ in newest.changes}), newest.stages[-1]
+    shards = len({shard for _, shard, _, _ in newest.changes})
+    stage = newest.stages[-1]
     happened = {gid: _shards(peer, shards) for gid, (peer, _) in ends.items() if peer}
-    has = {gid: _shards(peer, shards) for gid, (_, peer) in ends.items() if peer}
-    found = [*_old_groups(newest.changes, stage, {}, has)]
+    certainly_has = {gid: _shards(peer, shards) for gid, (_, peer) in ends.items() if peer}
+    # The groups must have the steps of each change that may be in force.
+    misfits = [*_old_groups(newest.changes, stage, {}, certainly_has)]
     if certain is not None and certain.stages:
-        found += _old_controllers(certain.changes, certain.stages[-1], happened)
-        found += _old_groups(certain.changes, certain.stages[-1], {gid: {} for gid in has} | happened, has)
-    return Fit(found[0] if found else "", max(stage.posted, stage.current), shards)
+        # And whatever a group may have done, the controllers and the other groups must have the steps before it.
+        misfits += _old_controllers(certain.changes, certain.stages[-1], happened)
+        misfits += _old_groups(
+            certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has
+        )
+    return Fit(misfits[0] if misfits else "", max(stage.posted, stage.current), shards)
 
 
 def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
@@ -62,11 +67,13 @@ def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
     shape = peers[-1].facts.shape if peers else None
     quorum = 1 if shape is None else len(shape.voters) // 2 + 1
     voters = [peer for peer in peers if peer.facts.shape is None or peer.facts.shape.counts]
-    newest, oldest = (
-        next((peer for peer in some if peer.facts.shards is not None or peer.facts.stages), None)
-        for some in (peers[-1:], voters[quorum - 1 : quorum])
-    )
-    return newest, oldest
+    # A candidate needs a quorum of logs that are no newer than its own.
+    return _usable(peers[-1:]), _usable(voters[quorum - 1 : quorum])
+
+
+def _usable(peers: Sequence[_Peer]) -> _Peer | None:
+    """Return the first peer whose shards or configurations are known, if any."""
+    return next((peer for peer in peers if peer.facts.shards is not None or peer.facts.stages), None)
 
 
 def _shards(peer: _Peer, shards: int) -> Mapping[int, Shard]:

@@ -127,12 +127,14 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
         raise CannotOpen(f"{directory} is in use: stop its peer first")
     must_be_new(new)
     with ExitStack() as stack:
+        # Only this block reads the peer's databases. The rest works on copies.
         with watching(paths.values()) as stopped:
             if not stopped:
                 raise Started(directory)
+            # An older commit may have an older term and vote, with which the peer could vote twice.
             if unclear := _unclear_commit(paths["log"]):
                 raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
-            found = {kind: structure_findings(path) for kind, path in paths.items()}
+            page_damage = {kind: structure_findings(path) for kind, path in paths.items()}
             unclear_state = _unclear_commit(paths["state"])
             halves = _halves(stack, paths, new.absolute().parent)
         survey = _survey(directory, halves)
@@ -143,11 +145,11 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
             if plan.way not in SAFE and not unsafe:
                 why = losses[0] if losses else last_error or "log and state do not fit together"
                 raise CannotOpen(f"{directory}: {why}: to repair the rest, give --unsafe")
-            summary = _summary(directory, plan, survey, losses, found)
+            summary = _summary(directory, plan, survey, losses, page_damage)
             try:
                 _make(halves, survey, plan, new, summary, paths["log"])
             except BAD as error:
-                last_error = str(error)
+                last_error = str(error)  # the next plan keeps less, and may leave the damage out
                 continue
             return summary
         raise CannotOpen(f"{directory} cannot be repaired: {last_error}")
@@ -234,32 +236,33 @@ def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
         base = _or_none(lambda: read_base(txn))
         applied = _or_none(lambda: read_applied(meta)[:2])
         slot = _or_none(lambda: read_slot(meta))
-        found = Survey(hard, _or_none(lambda: read_boot(txn)) or 0, base, applied, _or_none(lambda: read_intent(txn)))
-        found.clock = _or_none(lambda: read_clock(txn, found.boot))
-        if found.intent is not None and applied is not None and found.intent[0] == applied[0]:
-            base = found.base = found.intent  # the next start of the peer would do the same
+        survey = Survey(hard, _or_none(lambda: read_boot(txn)) or 0, base, applied, _or_none(lambda: read_intent(txn)))
+        survey.clock = _or_none(lambda: read_clock(txn, survey.boot))
+        if survey.intent is not None and applied is not None and survey.intent[0] == applied[0]:
+            survey.base = survey.intent  # the next start of the peer would do the same
     for half in halves.values():
         for table in half.engine.tables:
-            if half.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}"):
-                continue
-            _walk(half, table, found)
-    missing = {"base": found.base, "applied": found.applied, "slot": slot}
-    for name, value in missing.items():
+            # The unused slot has at most a part of a snapshot, so damage in it loses nothing.
+            is_unused = half.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
+            if not is_unused:
+                _walk(half, table, survey)
+    required = {"base": survey.base, "applied": survey.applied, "slot": slot}
+    for name, value in required.items():
         if value is None:
             half = log if name == "base" else state
             half.bad.setdefault("meta", []).append(f"{half.kind}/meta, record {name}: missing or unreadable")
-    return found
+    return survey
 
 
-def _walk(half: Half, table: str, found: Survey) -> None:
+def _walk(half: Half, table: str, survey: Survey) -> None:
     """Read every record of a table. Notes what is damaged, and for the log how far its entries are good."""
     is_log = table == "entries"
-    found.good = found.base[0] if is_log and found.base else found.good
+    survey.good = survey.base[0] if is_log and survey.base else survey.good
     bad: list[str] = []
     try:
         for key, payload in half.engine.salvage(table):
             if is_log:
-                problem = _entry(found, key, payload)
+                problem = _entry(survey, key, payload)
             elif (half.kind, table, key) == ("log", "meta", b"clock"):
                 continue  # it promises nothing, and the leader tells the time again
             else:
@@ -273,9 +276,10 @@ def _walk(half: Half, table: str, found: Survey) -> None:
         half.bad.setdefault(table, []).extend(bad)
 
 
-def _entry(found: Survey, key: bytes, payload: bytes | None) -> str:
+def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
     index = int.from_bytes(key, "big")
-    found.last, found.last_id = index, None
+    survey.last = index
+    survey.last_id = None
     if payload is None:
         return "its checksum is wrong"
     try:
@@ -284,16 +288,18 @@ def _entry(found: Survey, key: bytes, payload: bytes | None) -> str:
         return str(error)
     if at.index != index:
         return f"it has entry {at.index}"
-    found.last_id = at
-    if found.base is not None and index <= found.base[0].index:
+    survey.last_id = at
+    if survey.base is not None and index <= survey.base[0].index:
         return ""  # the installation of a snapshot was going to remove it
-    if at.index == found.good.index + 1 and at.term >= found.good.term:
-        found.good = at
-        found.at_applied = found.at_applied or (found.applied is not None and at == found.applied[0])
+    follows_good = at.index == survey.good.index + 1 and at.term >= survey.good.term
+    if follows_good:
+        survey.good = at
+        if survey.applied is not None and at == survey.applied[0]:
+            survey.at_applied = True
         return ""
-    if found.base is None and found.good == ZERO and at.index > 1:
+    if survey.base is None and survey.good == ZERO and at.index > 1:
         return ""  # where the log begins is unknown
-    return f"it follows {position(found.good)}"
+    return f"it follows {position(survey.good)}"
 
 
 # --- deciding --------------------------------------------------------------------------------------------------------
@@ -301,35 +307,56 @@ def _entry(found: Survey, key: bytes, payload: bytes | None) -> str:
 
 def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterator[RepairPlan]:
     """The ways to try. The first one keeps the most."""
-    hard, base, applied = survey.hard, survey.base, survey.applied
+    hard = survey.hard
+    base = survey.base
     if not losses and base is not None:
         yield RepairPlan("whole", base, survey.good.index, True, hard)
     if halves["state"].bad and not halves["log"].bad and base is not None:
-        gone = ["state/: the log or the group fills it again"]
-        yield RepairPlan("drop-state", base, survey.good.index, False, hard, gone)
-    index = max(survey.last, hard.commit, hard.recover_to.index, *(at[0].index for at in (base, applied) if at))
-    if "entries" in halves["log"].broken or index > survey.last > 0:
+        dropped = ["state/: the log or the group fills it again"]
+        yield RepairPlan("drop-state", base, survey.good.index, False, hard, dropped)
+
+    # The other ways may drop committed entries, so the peer must not vote until it has them again.
+    to = _recover_to(survey, is_broken="entries" in halves["log"].broken)
+    recovering = replace(hard, mode=Mode.RECOVERING, recover_to=to)
+    if not halves["state"].bad and survey.applied is not None:
+        yield _cut_plan(survey, survey.applied, recovering)
+    if base is not None and base[0] == ZERO and not halves["log"].bad.get("entries") and survey.last:
+        commit = min(hard.commit, survey.last)
+        dropped = ["state/: the log fills it again"]
+        yield RepairPlan("replay", base, survey.last, False, replace(recovering, commit=commit), dropped)
+    dropped = ["log/entries and state/: they come from the leader"]
+    yield RepairPlan("empty", (ZERO, EMPTY), 0, False, replace(recovering, commit=0), dropped)
+
+
+def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
+    """Return the position that the peer must reach before it votes. `is_broken`: its log cannot be read to the end."""
+    hard = survey.hard
+    if went_back(hard):  # only its leader can name the position
+        return ZERO
+    stored = [record[0] for record in (survey.base, survey.applied) if record]
+    index = max(survey.last, hard.commit, hard.recover_to.index, *(at.index for at in stored))
+    end_is_unknown = is_broken or index > survey.last > 0
+    if end_is_unknown:  # the leader of a later term was elected without this peer's vote
         to = LogId(hard.term + 1, index)
     elif survey.last_id is not None:
         to = survey.last_id
-    else:
+    else:  # no entry has a later term than the hard state
         to = LogId(hard.term, index)
-    to = max(to, hard.recover_to, applied[0] if applied else ZERO, base[0] if base else ZERO)
-    to = LogId(to.term, max(to.index, index))
-    marked = replace(hard, mode=Mode.RECOVERING, recover_to=ZERO if went_back(hard) else to)
-    if not halves["state"].bad and applied is not None:
-        fits = base is not None and (survey.at_applied or base[0] == applied[0])
-        start = base if fits and base is not None else applied
-        last = survey.good.index if fits else start[0].index
-        commit = max(start[0].index, min(hard.commit, last))
-        gone = [f"log/entries: those after {last}, up to {survey.last}"] if survey.last > last else []
-        yield RepairPlan("cut", start, last, True, replace(marked, commit=commit), gone)
-    if base is not None and base[0] == ZERO and not halves["log"].bad.get("entries") and survey.last:
-        commit = min(hard.commit, survey.last)
-        gone = ["state/: the log fills it again"]
-        yield RepairPlan("replay", base, survey.last, False, replace(marked, commit=commit), gone)
-    gone = ["log/entries and state/: they come from the leader"]
-    yield RepairPlan("empty", (ZERO, EMPTY), 0, False, replace(marked, commit=0), gone)
+    to = max(to, hard.recover_to, *stored)
+    return LogId(to.term, max(to.index, index))
+
+
+def _cut_plan(survey: Survey, applied: tuple[LogId, Membership], recovering: HardState) -> RepairPlan:
+    """Return the plan that keeps the state, and the log up to its first damaged entry."""
+    base = survey.base
+    if base is not None and (survey.at_applied or base[0] == applied[0]):
+        last = survey.good.index
+    else:  # the good entries do not reach the state, so an empty log begins there
+        base = applied
+        last = applied[0].index
+    commit = max(base[0].index, min(survey.hard.commit, last))
+    dropped = [f"log/entries: those after {last}, up to {survey.last}"] if survey.last > last else []
+    return RepairPlan("cut", base, last, True, replace(recovering, commit=commit), dropped)
 
 
 def _summary(directory: Path, plan: RepairPlan, survey: Survey, losses: list[str], found: dict[str, list[str]]) -> Row:
