@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 def line_of(value: Row) -> str:
-    """One object of an answer."""
+    """Encode one object of an answer as a line."""
     return json.dumps(value, separators=(",", ":")) + "\n"
 
 
@@ -43,12 +43,13 @@ def fail(text: str, code: int) -> int:
 
 
 def typed(kind: type[T], value: Any) -> T:
-    """A dataclass or a named tuple from its JSON, by its annotations. Keys that it does not know are left out."""
+    """Build a dataclass or a named tuple from its JSON, by its annotations. Keys that it does not know are left out."""
     return cast(T, _maker(cast(Any, kind))(value))
 
 
 @cache
 def _maker(kind: Any) -> Callable[[Any], Any]:
+    """Return the function that builds a value of the type `kind` from its JSON."""
     origin, parts = get_origin(kind), get_args(kind)
     if is_dataclass(kind) or hasattr(kind, "_fields"):
         makers = {name: _maker(hint) for name, hint in get_type_hints(kind).items()}
@@ -81,7 +82,7 @@ class Logged:
     time_ms: int = 0
 
     def as_row(self) -> Row:
-        """The inverse of `logged`."""
+        """Return the object from which `logged` builds this event."""
         return {"type": _NAMES[type(self)], **asdict(self)}
 
 
@@ -160,5 +161,5 @@ _NAMES = {kind: name for name, kind in _TYPES.items()}
 
 
 def logged(row: Row) -> Logged | None:
-    """None for a type of a later release."""
+    """Build an event from its object. Return None for a type of a later release."""
     return typed(_TYPES[row["type"]], row) if row["type"] in _TYPES else None

@@ -132,9 +132,12 @@ class Peer:
     peer with a new or repaired disk stores its own name when it has caught up, so that it cannot vote twice in that term."""
 
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
-        """The entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or more also
-        the compacted ones in the peer's recent past. If some of those are gone, the logger ``shardkv`` warns. If some are
-        damaged, it yields all others and then raises `DiskError`."""
+        """Yield the entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or more
+        also the compacted ones in the peer's recent past.
+
+        If some of those are gone, the logger ``shardkv`` warns. If some are damaged, it yields all others and then raises
+        `DiskError`.
+        """
         first, last = operator.index(first), None if last is None else operator.index(last)
         with _disk_errors():
             peer = AtHand(self.directory)
@@ -147,15 +150,19 @@ class Peer:
                     yield _entry(json.loads(line), peer)
 
     def starts(self) -> tuple[Start, ...]:
-        """What each start has recovered, oldest first, as far back as the peer's last 4,096 events. Raises `DiskError`, also
-        for a folder or a kvsrv, which record no starts."""
+        """Return what each start has recovered, oldest first, as far back as the peer's last 4,096 events.
+
+        Raises `DiskError`, also for a folder or a kvsrv, which record no starts.
+        """
         with _disk_errors():
             return tuple(typed(Start, row) for row in ask("starts", self.directory))
 
     def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
-        """The state after the entry at `index`, committed or not; by default after all that are certainly committed. Only
-        keys that begin with `prefix` are in it, all of them in memory. Raises `DiskError`, also if the index is beyond
-        the log, or compacted and in neither the recent past nor a kept export."""
+        """Return the state after the entry at `index`, committed or not; by default after all that are certainly committed.
+
+        Only keys that begin with `prefix` are in it, all of them in memory. Raises `DiskError`, also if the index is beyond
+        the log, or compacted and in neither the recent past nor a kept export.
+        """
         prefix = prefix.encode() if isinstance(prefix, str) else prefix
         if index is not None and (index := operator.index(index)) < 0:
             raise ValueError(f"an index is 0 or more, not {index}")
@@ -179,7 +186,7 @@ class Peer:
 
 
 def _is_controller(head: PeerSummary) -> bool:
-    """A folder is in group 0 too, but in no cluster."""
+    """Return whether the peer is a controller. A folder is in group 0 too, but in no cluster."""
     return bool(head.gid == 0 and head.cluster.strip("0"))
 
 
@@ -274,8 +281,10 @@ class Disks:
     """Directories of peers in it that are not in `peers`, such as the old disks of removed ones. `open` reads each."""
 
     def configurations(self) -> tuple[ShardConfig, ...]:
-        """The configurations that have been in force, oldest first, as the controllers' disks show them. Raises
-        `DiskError` if no controller can be read."""
+        """Return the configurations that have been in force, oldest first, as the controllers' disks show them.
+
+        Raises `DiskError` if no controller can be read.
+        """
         places = [peer.directory for peer in self.peers.values() if peer.gid == 0]
         with _disk_errors():
             traces = readable_traces(places) or [*map(read_trace, places)]  # which raises the reason
@@ -324,8 +333,11 @@ class Disks:
         return Verdict(found.result, found.findings, found.suspects)
 
     def lost_writes(self, *others: str | os.PathLike[str]) -> LostWrites:
-        """The committed writes that a disk holds and the cluster has lost. `others` are more directories of its peers. What
-        cannot be read is among the limits. Raises `DiskError` if nothing can be read, or without temporary space."""
+        """Find the committed writes that a disk holds and the cluster has lost.
+
+        `others` are more directories of its peers. What cannot be read is among the limits. Raises `DiskError` if nothing
+        can be read, or without temporary space.
+        """
         with _disk_errors():
             return lost_writes([self.directory, *map(Path, others)])
 
@@ -342,7 +354,7 @@ def _peer(place: Path, head: PeerSummary) -> Peer:
 
 
 def open_peer(directory: Path) -> Peer:
-    """The peer that has this directory. Raises `DiskError`."""
+    """Open the peer in this directory. Raises `DiskError`."""
     with _disk_errors():
         return _peer(directory, heading_of(directory))
 
@@ -389,10 +401,12 @@ class ClusterState:
 def cluster_state(
     *paths: str | os.PathLike[str], at: datetime | float | str = "end", prefix: str | bytes = b""
 ) -> ClusterState:
-    """The committed keys that begin with `prefix`, all in memory. `paths` are directories of a cluster or of its peers, or
-    one backup. `at` is a datetime (local time if it has no zone), seconds since 1970, or a text as for
-    ``inspect scan --at`` (UTC if it has no zone). Raises `DiskError` if a shard
-    cannot be read, for example because the time is no longer kept."""
+    """Read the committed keys that begin with `prefix`, all in memory.
+
+    `paths` are directories of a cluster or of its peers, or one backup. `at` is a datetime (local time if it has no zone),
+    seconds since 1970, or a text as for ``inspect scan --at`` (UTC if it has no zone). Raises `DiskError` if a shard cannot
+    be read, for example because the time is no longer kept.
+    """
     if not paths:
         raise TypeError("cluster_state() needs a directory or a backup")
     keys = KeyRange().within(prefix.encode() if isinstance(prefix, str) else prefix)

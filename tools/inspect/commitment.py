@@ -52,7 +52,7 @@ class LogShape:
 
     @classmethod
     def from_row(cls, row: Row) -> LogShape:
-        """From its fields, after they went through JSON."""
+        """Build a shape from its JSON."""
         return typed(cls, row)
 
     @property
@@ -61,24 +61,24 @@ class LogShape:
         return self.ends[-1]
 
     def position(self, index: int) -> LogId | None:
-        """The position at an index. None if the log ends before it, or has compacted it."""
+        """Return the position at an index, or None if the log ends before it, or has compacted it."""
         if not self.first.index <= index <= self.last.index:
             return None
         return LogId(self.ends[bisect_left(self.ends, index, key=itemgetter(1))].term, index)
 
     def holds(self, at: LogId) -> bool | None:
-        """Whether the peer has this entry, or its effect. None if it has compacted the index, and the term is lost."""
+        """Return whether the peer has this entry, or its effect. None if it has compacted the index, and the term is lost."""
         if at.index >= self.first.index:
             return self.position(at.index) == at
         return None if at.term < self.first.term else at.term == self.first.term
 
     def common(self, other: LogShape) -> int:
-        """The last index at which both logs are known to have the same position."""
+        """Return the last index at which both logs are known to have the same position."""
         ours = dict(self.ends)
         return max((min(index, ours[term]) for term, index in other.ends if term in ours), default=0)
 
     def runs(self) -> Iterator[tuple[int, int, int]]:
-        """(term, first known index, last index) for each term."""
+        """Yield (term, first known index, last index) for each term."""
         start = self.first.index
         for term, index in self.ends:
             yield term, start, index
@@ -104,7 +104,7 @@ class Commitment:
         self.last = max((LogId(*at) for at in self._through.items()), default=ZERO)
 
     def of(self, at: tuple[int, int]) -> Committed:
-        """Whether the entry at (term, index) is committed."""
+        """Decide whether the entry at (term, index) is committed."""
         term, index = at
         if index <= self._through.get(term, 0):
             return "yes"
@@ -113,7 +113,7 @@ class Commitment:
         return "no" if later or earlier else "unknown"
 
     def through(self, log: LogShape) -> int:
-        """The last index of this log that is certainly committed."""
+        """Return the last index of this log that is certainly committed."""
         known = (min(index, self._through.get(term, 0)) for term, index in log.ends)
         return max(log.commit, *known)
 
@@ -125,7 +125,7 @@ class Commitment:
 
 
 def _on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
-    """Positions that are safe because of who has them."""
+    """Yield the positions that are committed because of which peers have them."""
     counted = _counted_logs(logs)
     stopped = not any(log.running for log in logs)
     for at in {at for log in counted.values() for at in log.ends}:

@@ -17,8 +17,7 @@ from shardkv.tools.inspect.words import Row
 
 @dataclass
 class ShardMove:
-    """This describes the move of one shard from the group `source` to the group `target`, during a change of the cluster's
-    configuration.
+    """The move of one shard from the group `source` to the group `target`.
 
     The times say when the source froze the shard, when its first rows reached the target, when the target installed it, and
     when the source deleted it. They are wall times in ms, or None if no log says them. `rows` is how many rows the target
@@ -37,9 +36,9 @@ class ShardMove:
 
 @dataclass
 class Configuration:
-    """This holds all that the disks show about one configuration of a cluster, and about the change that led to it. A
-    configuration says which group has each shard, and which servers each group has. The fields are the keys of `shardkv
-    inspect config-history --json`.
+    """All that the disks show about one configuration, and the change that led to it.
+
+    The fields are the keys of `shardkv inspect config-history --json`.
 
     `posted_ms` is when the controllers stored it as the next configuration, and `in_force_ms` when it came into force.
     `request` is the id of the client's request in hex, or "" if it had none. If the controller wrote it in a client
@@ -76,31 +75,27 @@ class Configuration:
 
 
 def config_record_of(config: ShardConfig, record: str, **more: Any) -> ConfigRecord:
-    """Convert `config`, an assignment of shards to groups, into the form in which `inspect` reports a configuration that it
-    has found on a controller's disk. `record` says as what the controllers stored it: the next, the current or a past
-    configuration. `more` are further fields of `ConfigRecord`."""
+    """Convert `config` to a `ConfigRecord` with `more` fields. `record` is "next", "current" or "past"."""
     groups = {str(gid): list(servers) for gid, servers in config.groups.items()}
     return ConfigRecord(config.num, list(config.shards), groups, record, **more)
 
 
 def configuration_of(record: ConfigRecord, committed: bool = True) -> Configuration:
-    """Create a `Configuration`, the full history of one assignment of shards to groups, from a single `record` of it on a
-    controller's disk. What the record does not say, such as the moves of shards, is left for the caller to fill in.
-    `committed` says whether the record is certainly committed."""
+    """Create a `Configuration` from a single record.
+
+    The caller fills in what the record does not say, such as the moves. `committed` says that it is certainly committed.
+    """
     posted_ms, groups, shards = record.begun_ms or None, record.groups, record.shards
     return Configuration(record.num, posted_ms, None, record.request, None, None, "history", committed, groups, shards)
 
 
 def shard_config_of(config: Configuration) -> ShardConfig:
-    """Return only the number, the assignment of shards and the groups' servers of `config`, without its history, as the
-    `ShardConfig` with which the cluster itself works."""
+    """Return the number, the shards and the groups of `config`, without its history."""
     return ShardConfig(
         config.num, tuple(config.shards), {int(gid): tuple(names) for gid, names in config.groups.items()}
     )
 
 
 def shard_config_in(info: Row | None) -> ShardConfig | None:
-    """Return the configuration (the assignment of shards to groups) that `inspect` has read from a peer's disk, or None if
-    the peer has none to show. The argument is the field `config` or `config_committed` of the peer's summary, as `shardkv
-    inspect info` reports it."""
+    """Return the configuration in the field `config` or `config_committed` of `inspect info`, or None if it has none."""
     return ShardConfig.from_json(info["json"]) if info and info.get("json") else None

@@ -17,7 +17,11 @@ SPOOL_BYTES = 1 << 18
 
 
 class Digests:
-    """Whoever reads a peer's entries adds them here, so none is read again. `read_later`: after its log's shape."""
+    """The digests of one peer's entries.
+
+    Whoever reads the entries adds them here, so none is read again. `read_later` says that this was after the log's shape
+    was read.
+    """
 
     def __init__(self) -> None:
         self._file = SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115
@@ -26,14 +30,14 @@ class Digests:
         self.last, self.read_later = 0, False
 
     def add(self, first: int, in_hex: str) -> None:
-        """Those of consecutive entries."""
+        """Append the digests of consecutive entries, from the index `first` on."""
         offset = self._file.seek(0, os.SEEK_END)
         if not self._spans or first != self.last + 1:
             self._spans.append([first, 0, offset])
         self._spans[-1][1] = self.last = first - 1 + self._file.write(bytes.fromhex(in_hex)) // DIGEST_BYTES
 
     def read(self, first: int, last: int) -> bytes:
-        """Those of these entries; b"" unless it has them all."""
+        """Return the digests of the entries first..last, or b"" if any is missing."""
         for low, high, offset in reversed(self._spans):
             if low <= first <= last <= high:
                 self._file.seek(offset + (first - low) * DIGEST_BYTES)
@@ -41,7 +45,7 @@ class Digests:
         return b""
 
     def stretches(self, other: Digests) -> Iterator[tuple[int, int, bool]]:
-        """The entries that both have, as (first, last, whether they are equal)."""
+        """Yield the ranges of entries that both have, as (first, last, whether they are equal)."""
         done = 0
         for low, high in sorted((max(a[0], b[0]), min(a[1], b[1])) for a, b in product(self._spans, other._spans)):
             for first in range(max(low, done + 1), high + 1, CHUNK):
@@ -51,7 +55,10 @@ class Digests:
                     yield first, (first := first + len(list(some))) - 1, same
 
     def compare(self, other: Digests, through: int) -> tuple[int, int]:
-        """The last index that both have before their first difference, and the index of that. 0 for none."""
+        """Return the last common index before the first difference up to `through`, and that difference's index.
+
+        Each is 0 if there is none.
+        """
         equal = 0
         for first, last, same in self.stretches(other):
             if first <= through and not same:

@@ -128,12 +128,12 @@ class Facts:
     """Whether it runs a user's state machine, whose state was checked only by checksums."""
 
     def has_removed(self, peer: int) -> bool:
-        """Whether the removal of this peer is committed here."""
+        """Return whether the removal of this peer is committed here."""
         return peer < self.next_id and all(peer != member for member, _ in (*self.members, *self.learners))
 
     @classmethod
     def from_row(cls, row: Row) -> Facts:
-        """From an answer of `survey`."""
+        """Build the facts from an answer of `survey`."""
         return typed(cls, row)
 
 
@@ -159,7 +159,7 @@ class Disk:
     kinds: Mapping[str, Problem] = field(default_factory=dict)
 
     def kind_of(self, problem: str) -> Problem:
-        """That of one of its problems."""
+        """Return the kind of one of its problems."""
         return self.kinds.get(problem, "log")
 
     @property

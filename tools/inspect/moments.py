@@ -14,7 +14,7 @@ from shardkv.tools.inspect.words import clock
 
 
 def iso(time_ms: int) -> str:
-    """A time as `times.parse_time` takes it."""
+    """Format a time as `times.parse_time` takes it."""
     return clock(max(time_ms, 1)).replace(" ", "T") + "Z"
 
 
@@ -26,16 +26,16 @@ class KeyRange(NamedTuple):
     shard: int | None = None
 
     def within(self, prefix: bytes) -> KeyRange:
-        """Only those with this prefix."""
+        """Narrow the range to the keys with this prefix."""
         stops = [one for one in (self.stop, prefix_stop(prefix)) if one is not None]
         return KeyRange(max(self.start, prefix), min(stops, default=None), self.shard)
 
     def has(self, key: bytes) -> bool:
-        """Whether the key is between the bounds."""
+        """Return whether the key is between the bounds."""
         return self.start <= key and (self.stop is None or key < self.stop)
 
     def shards(self, count: int) -> list[int]:
-        """The shards that may have such keys."""
+        """Return the shards, out of `count`, that may have keys in the range."""
         if self.shard is not None:
             return [self.shard]
         return [shard_of(self.start, count)] if self.stop == self.start + b"\0" else list(range(count))

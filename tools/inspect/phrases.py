@@ -12,12 +12,12 @@ _TOKEN = "token "
 
 
 def token_words(id_hex: str, name: str | None = None) -> str:
-    """The `by` of an operation that was sent with a token."""
+    """Return the `by` of an operation that was sent with a token."""
     return f"{_TOKEN}{name}" if name else f"a {_TOKEN}with the id {id_hex}"
 
 
 def is_token_or_operator(by: str) -> bool:
-    """Whether `by` names a caller, and not a peer or nobody."""
+    """Return whether `by` names a caller, and not a peer or nobody."""
     return _TOKEN in by or by == OPERATOR
 
 

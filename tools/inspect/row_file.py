@@ -22,8 +22,10 @@ def write_rows(file: IO[bytes], rows: Iterable[tuple[bytes, bytes]]) -> int:
 
 
 def locate_rows(file: IO[bytes], start: int, end: int) -> Iterator[tuple[bytes, int, int]]:
-    """Each key between two offsets, with the length and offset of its payload. Payloads stay on disk, because a merge holds
-    one row of each of up to 16,384 shards."""
+    """Yield each key between two offsets, with the length and offset of its payload.
+
+    Payloads stay on disk, because a merge holds one row of each of up to 16,384 shards.
+    """
     descriptor = file.fileno()
     while start < end:
         data = os.pread(descriptor, _LENGTHS.size + MAX_KEY_BYTES, start)

@@ -11,8 +11,10 @@ from shardkv.tools.inspect.facts import Shard
 def contradiction(
     term: int, committed_by: float | None, other_term: int, other_committed: bool
 ) -> Literal["both committed", "one term", "later leader"] | None:
-    """Why no crash explains that another log has something else than an entry of `term`. None if one of the two is only an
-    uncommitted tail. `committed_by` is a term by which the entry was committed, None if its peer has not stored that it is.
+    """Return why no crash explains that another log differs from an entry of `term`.
+
+    Return None if one of the two is only an uncommitted tail. `committed_by` is a term by which the entry was committed, or
+    None if its peer has not stored that it is.
 
     Only one entry is committed at an index (section 5.4.3 of the Raft paper). A term has one leader, which appends one entry
     at an index (5.3). The leaders of all terms after a commit have the entry (5.4); a later term than the entry's own is not
@@ -34,15 +36,22 @@ class RequiredStep(NamedTuple):
     served_by: int = 0
 
     def is_missed(self, reached: tuple[int, bool], had_it: bool) -> bool:
-        """`reached` is the last change with a step in the group, and whether that was more than copying."""
+        """Return whether the group lacks this step.
+
+        `reached` is the last change with a step in the group, and whether that was more than copying. A step that takes a
+        shard counts only if the group `had_it`.
+        """
         return reached < (self.num, True) and (self.gains or had_it)
 
 
 def required_steps(
     changes: Iterable[tuple[int, int, int, int]], current: int | None, happened: Mapping[int, Mapping[int, Shard]]
 ) -> dict[int, dict[int, RequiredStep]]:
-    """By group and shard: a step of a change begins only when the one before it is committed. `changes` are those of
-    `Facts`, `current` is the change in force (None without controllers), and `happened` has the shards of each group."""
+    """Return the last step that each group must have done, by group and shard.
+
+    A step of a change begins only when the one before it is committed. `changes` are those of `Facts`, `current` is the
+    change in force (None without controllers), and `happened` has the shards of each group.
+    """
     steps: dict[int, dict[int, RequiredStep]] = {}
     owners: dict[int, int] = {}
     for num, shard, old, new in changes:

@@ -19,7 +19,7 @@ _SENT_BY_OTHERS = {signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT,
 
 
 def is_shortage(error: BaseException | None) -> bool:
-    """Whether this error, or one that has caused it, is the reader's own trouble."""
+    """Return whether this error, or one that has caused it, is the reader's own trouble."""
     while error is not None:
         number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)  # LMDB's have a code
         if isinstance(error, MemoryError | CommitFailed) or number in _ERRORS:  # a reader commits only to its copies
@@ -29,7 +29,7 @@ def is_shortage(error: BaseException | None) -> bool:
 
 
 def why_killed(number: int, reader: str = "the reader") -> tuple[str, int]:
-    """The message and the exit code after this signal has ended a reader."""
+    """Return the message and the exit code after this signal has ended a reader."""
     name = signal.Signals(number).name
     if number in _SENT_BY_OTHERS:
         hint = ", perhaps for lack of memory" if number == signal.SIGKILL else ""
@@ -38,7 +38,10 @@ def why_killed(number: int, reader: str = "the reader") -> tuple[str, int]:
 
 
 def why_failed(last_line: str) -> tuple[str, int]:
-    """The same after an uncaught exception, from the last line of its traceback. Peers of all releases send that line."""
+    """Return the message and the exit code for the last line of a reader's traceback.
+
+    Peers of all releases send that line.
+    """
     if last_line.startswith("FileNotFoundError: [Errno 2] No usable temporary directory"):  # tidy: Python's words
         return "the reader has no folder for temporary files: set TMPDIR where it runs", UNREACHABLE
     found = re.match(r"\w+Error: \[Errno (\d+)\]", last_line)

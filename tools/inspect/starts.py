@@ -39,7 +39,7 @@ class Start:
 
 
 def starts_in(journal: Iterable[Row]) -> list[Start]:
-    """One for each line "start", in order."""
+    """Return a `Start` for each line "start" of a journal, in order."""
     starts: list[Start] = []
     for line in journal:
         if line["name"] == "start":
@@ -53,6 +53,7 @@ def starts_in(journal: Iterable[Row]) -> list[Start]:
 
 
 def _words(facts: StartFacts, number: int) -> str:
+    """Describe what the start with this number has recovered."""
     text = ""
     if not facts.clean:
         text = "after a crash, "

@@ -40,7 +40,7 @@ def _check(marks: dict[Path, Mark]) -> None:
 
 
 def is_watching() -> bool:
-    """Whether this process reads a stopped peer."""
+    """Return whether this process reads a stopped peer."""
     return bool(_watched)
 
 
@@ -52,8 +52,11 @@ def check_all() -> None:
 
 @contextmanager
 def watching(paths: Iterable[Path]) -> Iterator[bool]:
-    """Whether these environments of one peer are stopped. If so, they may be read without locks in this block. It raises
-    `Started` at its end if that was not safe, also instead of another error."""
+    """Yield whether these environments of one peer are stopped.
+
+    If so, they may be read without locks in this block. It raises `Started` at its end if that was not safe, also instead
+    of another error.
+    """
     marks = {path: mark(path) for path in paths}
     if any(map(has_owner, marks)):
         yield False

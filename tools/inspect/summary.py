@@ -43,7 +43,7 @@ class PeerSummary:
 
     @staticmethod
     def from_row(row: Row) -> PeerSummary:
-        """From the object of `read.info.heading`."""
+        """Build a summary from the object of `read.info.heading`."""
         known = typed(PeerSummary, {key: value for key, value in row.items() if value is not None and key != "shape"})
         return replace(known, shape=LogShape.from_row(row["shape"])) if "shape" in row else known
 

@@ -17,11 +17,14 @@ _AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
 
 
 def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *, bound: bool = False) -> int | None:
-    """Milliseconds since 1970, or None for `END`. A time of day is on the day of `end_ms()`, and a datetime without a
-    zone is local, as everywhere in Python. Raises `ValueError`.
+    """Return milliseconds since 1970, or None for `END`.
+
+    A time of day is on the day of `end_ms()`, and a datetime without a zone is local, as everywhere in Python. Raises
+    `ValueError`.
 
     A moment is rounded down, and must be a date after 1970. A `bound` of a range is rounded to the nearest millisecond,
-    and may be any number."""
+    and may be any number.
+    """
     if value == END:
         return None
     try:

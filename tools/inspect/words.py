@@ -20,7 +20,7 @@ CLIENT_DIGITS = 16
 
 
 def clock(time_ms: int | None) -> str:
-    """A wall time in UTC, to the millisecond; "-" if it is not known."""
+    """Format a wall time in UTC, to the millisecond; "-" if it is not known."""
     return f"{_second(time_ms // 1000)}.{time_ms % 1000:03}" if time_ms else "-"
 
 
@@ -33,7 +33,7 @@ def _second(second: int) -> str:
 
 
 def span(ms: int | None) -> str:
-    """A duration: "41 ms", "3.2 s", "24.0 h"; "?" if it is not known."""
+    """Format a duration: "41 ms", "3.2 s", "24.0 h"; "?" if it is not known."""
     if ms is None:
         return "?"
     if abs(ms) >= 7_200_000:
@@ -42,7 +42,7 @@ def span(ms: int | None) -> str:
 
 
 def ranges(numbers: Iterable[int]) -> str:
-    """Numbers in order, with consecutive ones joined: "0-3, 7"."""
+    """List numbers in order, with consecutive ones joined: "0-3, 7"."""
     found: list[list[int]] = []
     for number in sorted(numbers):
         if found and found[-1][1] + 1 == number:
@@ -53,12 +53,12 @@ def ranges(numbers: Iterable[int]) -> str:
 
 
 def position(at: tuple[int, int]) -> str:
-    """A position in a log, as term:index."""
+    """Format a position in a log, as term:index."""
     return f"{at[0]}:{at[1]}"
 
 
 def shown(data: bytes, longest: int = 64) -> str:
-    """Bytes as text if they are printable UTF-8, else in hex with 0x. Only the first `longest` bytes of long ones."""
+    """Show bytes as text if they are printable UTF-8, else in hex with 0x. Cut them after `longest` bytes."""
     head = data[:longest]
     try:
         text, _ = utf_8_decode(head, "strict", len(data) <= longest)  # leaves out a character that was cut in two
@@ -70,30 +70,30 @@ def shown(data: bytes, longest: int = 64) -> str:
 
 
 def has_no_log(directory: str, cluster: bytes) -> str:
-    """Why a store never had a log. A folder belongs to no cluster."""
+    """Say why a store never had a log. A folder belongs to no cluster."""
     what = "belongs to a kvsrv" if any(cluster) else "is a folder of `shardkv.open`"
     return f"{directory} {what}, which has no log"
 
 
 def is_text(data: bytes) -> bool:
-    """Whether `shown` shows these bytes as text."""
+    """Return whether `shown` shows these bytes as text."""
     return shown(data, len(data)).encode() == data
 
 
 def safe(text: str) -> str:
-    """Text from a disk for a terminal: characters that are not printable are escaped, so none of them is obeyed."""
+    """Escape unprintable characters, so that a terminal obeys nothing in a text from a disk."""
     if text.isprintable():
         return text
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
 
 
 def counted(number: int, one: str, several: str = "") -> str:
-    """A number with its noun: "1 shard", "2 shards"."""
+    """Format a number with its noun: "1 shard", "2 shards"."""
     return f"{number} {one if number == 1 else several or one + 's'}"
 
 
 def named(noun: str, numbers: Iterable[int]) -> str:
-    """Numbered things: "shard 1", "shards 1 and 3", "shards 0-3, 7 and 9", "no shard"."""
+    """Name numbered things: "shard 1", "shards 1 and 3", "shards 0-3, 7 and 9", "no shard"."""
     found = sorted(numbers)
     if len(found) < 2:
         return f"{noun} {found[0]}" if found else f"no {noun}"
@@ -106,8 +106,10 @@ _ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "
 
 
 def quoted(data: bytes, longest: int = 64) -> str:
-    """As `shown`, for a key or a value among other words: in a shell's quotes unless it is a single word. Text that
-    looks like binary data in hex is in quotes too, and text with line breaks or tabs is escaped, as in $'...'."""
+    """Show a key or a value among other words: as `shown`, but in a shell's quotes unless it is a single word.
+
+    Text that looks like binary data in hex is in quotes too, and text with line breaks or tabs is escaped, as in $'...'.
+    """
     text = shown(data, longest)
     if text.startswith("0x") and (lines := _text_with_breaks(data, longest)):
         return "$'" + lines.translate(_ESCAPES) + "'"
@@ -116,7 +118,7 @@ def quoted(data: bytes, longest: int = 64) -> str:
 
 
 def _text_with_breaks(data: bytes, longest: int) -> str:
-    """As `shown`, if only line breaks and tabs keep it from being text. Otherwise ""."""
+    """Return the data as text, cut as by `shown`, if only line breaks and tabs make it unprintable. Otherwise return ""."""
     with suppress(UnicodeDecodeError):
         text, _ = utf_8_decode(data[:longest], "strict", len(data) <= longest)
         if not text.isprintable() and text.translate(_ESCAPES).isprintable():
@@ -125,7 +127,7 @@ def _text_with_breaks(data: bytes, longest: int) -> str:
 
 
 def multiline(data: bytes, longest: int) -> str:
-    """As `shown`, for a place that can display line breaks and tabs. Text that looks like binary data is in quotes."""
+    """Show bytes like `shown`, but keep line breaks and tabs. Text that looks like binary data is in quotes."""
     text = shown(data, longest)
     if data.startswith(b"0x") and key_meant(data) != data:
         return f"'{text}'"
@@ -133,12 +135,12 @@ def multiline(data: bytes, longest: int) -> str:
 
 
 def legible(text: str, size: int) -> str:
-    """What `shown` has made of a whole value of `size` bytes, for people: text with line breaks is `quoted`, not in hex."""
+    """Rewrite what `shown` made of a whole value of `size` bytes, so that text with line breaks is `quoted`, not in hex."""
     return quoted(bytes.fromhex(text[2:]), size) if text.startswith("0x") and len(text) == 2 + 2 * size else text
 
 
 def key_meant(typed: bytes) -> bytes:
-    """The binary key that `shown` turns into this text. If there is none, the text itself."""
+    """Return the binary key that `shown` turns into this text, or else the text itself."""
     if re.fullmatch(rb"0x(?:[0-9a-f]{2})+", typed):
         key = bytes.fromhex(typed[2:].decode())
         return key if shown(key, len(key)).encode() == typed else typed

@@ -53,7 +53,7 @@ class Style:
     members: Callable[[Entry], str] | None = None
 
     def narrator(self) -> Narrator:
-        """A new narrator for this style."""
+        """Create a new narrator for this style."""
         if self.salt is not None and self.keep_keys:
             return Narrator(controller=self.controller, hide=partial(redacted, salt=self.salt), members=self.members)
         if self.salt is not None:
@@ -75,12 +75,12 @@ class Decoded(NamedTuple):
 
 @lru_cache(maxsize=1)  # an entry is filtered, replayed and described in turn
 def decoded(entry: Entry) -> Sequence[Decoded]:
-    """The operations of a command entry. Raises `CodecError`."""
+    """Decode the operations of a command entry. Raises `CodecError`."""
     return [decoded_operation(operation) for operation in decode_operations(entry.data)]
 
 
 def decoded_operation(operation: Operation) -> Decoded:
-    """An operation with its command."""
+    """Decode an operation's command, or note why that fails."""
     try:
         return Decoded(operation, decode_command(operation.command))
     except CodecError as error:
@@ -88,14 +88,14 @@ def decoded_operation(operation: Operation) -> Decoded:
 
 
 def keys_in(command: Command | None) -> list[bytes]:
-    """The keys that a command names, in order and each once."""
+    """Return the keys that a command names, in order and each once."""
     if isinstance(command, Transact):
         return list(dict.fromkeys(keys_of([command])))
     return [command.key] if isinstance(command, KeyCommand) else []
 
 
 def showable(entry: Entry, style: Style) -> Entry:
-    """The entry `without_verifiers`."""
+    """Return the entry with the verifiers of tokens hidden."""
     if not style.controller or entry.kind is not EntryKind.COMMAND:
         return entry
     data = entry.data
@@ -118,7 +118,7 @@ def entry_heading(entry: Entry) -> Row:
 
 
 def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
-    """An entry as an object. It has `text`, or `operations` that have it."""
+    """Return an entry as an object. It has `text`, or `operations` that have it."""
     entry = showable(entry, style)
     row = entry_heading(entry)
     if style.raw:
@@ -141,8 +141,11 @@ def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
 
 
 def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
-    """An operation as an object: client and sequence number of its session, its command, the fields of that, and its
-    `text`. From level 3 on also its `token`: an id in hex, or a word of `shardkv.raftlog.authors`."""
+    """Return an operation as an object.
+
+    It has the client and sequence number of its session, its command with its fields, and its `text`. From level 3 on it
+    also has its `token`: an id in hex, or a word of `shardkv.raftlog.authors`.
+    """
     operation, command, why = one
     row: Row = {}
     if operation.client:
@@ -184,7 +187,7 @@ def _add_fields(row: Row, command: Command, style: Style) -> None:
 
 
 def _part(part: Any, style: Style) -> Row:
-    """A check or a step of a transaction, without the fields that say nothing."""
+    """Describe a check or a step of a transaction, without the fields that say nothing."""
     if isinstance(part, Transact):
         inside = zip(part._fields, part, strict=True)
         return {"do": "transact", **{name: [_part(one, style) for one in parts] for name, parts in inside if parts}}
@@ -194,8 +197,10 @@ def _part(part: Any, style: Style) -> Row:
 
 @lru_cache
 def _describer(machine: str) -> Callable[[bytes], Any]:
-    """The method `describe` of the state machine MODULE:CLASS. If it has none, commands are shown as bytes. The
-    module may be in the current directory. Raises `NotThere`."""
+    """Load the method `describe` of the state machine MODULE:CLASS.
+
+    If it has none, commands are shown as bytes. The module may be in the current directory. Raises `NotThere`.
+    """
     module, _, name = machine.partition(":")
     sys.path.insert(0, str(Path.cwd()))
     try:
@@ -209,7 +214,7 @@ def _describer(machine: str) -> Callable[[bytes], Any]:
 
 
 def plain(value: Any, style: Style = PLAIN) -> Any:
-    """A value for JSON: bytes become text and stay whole, also inside lists and maps."""
+    """Convert a value for JSON: bytes become text and stay whole, also inside lists and maps."""
     if type(value) is bytes:
         if style.salt is not None:
             return redacted(value, style.salt)
@@ -222,13 +227,16 @@ def plain(value: Any, style: Style = PLAIN) -> Any:
 
 
 def redacted(data: bytes, salt: str) -> str:
-    """A short salted hash, and the length."""
+    """Return a short salted hash of the data, and its length."""
     return f"#{blake2b(data, key=bytes.fromhex(salt), digest_size=5).hexdigest()} ({len(data)} bytes)"
 
 
 def diagnostic(entry: Entry, *, in_hex: bool = False) -> str:
-    """The stored record in the diagnostic notation of CBOR (RFC 8610, appendix G). Items that are encoded in byte
-    strings are shown as <<items>>. Byte strings of printable ASCII are shown as 'text' unless `in_hex`."""
+    """Format the stored record in the diagnostic notation of CBOR (RFC 8610, appendix G).
+
+    Items that are encoded in byte strings are shown as <<items>>. Byte strings of printable ASCII are shown as 'text'
+    unless `in_hex`.
+    """
     head = ", ".join(map(str, (entry.id.term, entry.id.index, int(entry.kind), entry.level, entry.time_ms)))
     try:
         if entry.kind is not EntryKind.COMMAND:
@@ -251,6 +259,7 @@ def _embedded(data: bytes, in_hex: bool) -> str:
 
 
 def _item(value: Any, in_hex: bool) -> str:
+    """Format a decoded value in the diagnostic notation."""
     match value:
         case bytes():
             is_text = not in_hex and value.isascii() and (text := value.decode()).isprintable()

@@ -66,8 +66,10 @@ class LogMissing(NotThere):
 
 
 def environments(directory: Path) -> dict[str, Path]:
-    """The environments of a peer's directory, by kind: "log" and "state". Raises `NotThere`, and `FormatMismatch`
-    for a directory of the first release."""
+    """Return the environments of a peer's directory, by kind: "log" and "state".
+
+    Raises `NotThere`, and `FormatMismatch` for a directory of the first release.
+    """
     paths = _paths(directory)
     for path in paths.values():
         _must_be_there(path)
@@ -75,7 +77,7 @@ def environments(directory: Path) -> dict[str, Path]:
 
 
 def _paths(directory: Path) -> dict[str, Path]:
-    """As `environments`, also those that are missing."""
+    """Return the paths of `environments`, including those that are missing."""
     if not directory.is_dir():
         if not directory.exists():
             raise NotThere(f"{directory} does not exist")
@@ -110,7 +112,10 @@ def _must_be_there(path: Path) -> None:
 
 
 def _must_take_locks(path: Path) -> None:
-    """On a file system that is mounted read-only, LMDB would go on without its table of readers, and not say so."""
+    """Raise `NotThere` unless this user may write LMDB's lock file.
+
+    On a read-only file system, LMDB would silently go on without its table of readers.
+    """
     if not os.access(path / LOCK_FILE if (path / LOCK_FILE).exists() else path, os.W_OK):
         raise NotThere(
             f"{path.parent} belongs to a running peer, and this user may not write {path.name}/{LOCK_FILE}: "
@@ -119,8 +124,10 @@ def _must_take_locks(path: Path) -> None:
 
 
 def structure_findings(path: Path) -> list[str]:
-    """What is wrong with the pages of an environment. Nothing for one that a peer uses, because its file changes
-    meanwhile: see `live_findings`."""
+    """List what is wrong with the pages of an environment.
+
+    The list is empty for one that a peer uses, because its file changes meanwhile: see `live_findings`.
+    """
     with watching([path]) as stopped:
         return _shortened(path, _wrong_pages(path)) if stopped else []
 
@@ -142,8 +149,10 @@ def _wrong_pages(path: Path) -> list[str]:
 
 
 def live_findings(path: Path) -> list[str]:
-    """What is wrong with the pages of an environment that a peer uses. Checks an online copy in the directory for
-    temporary files. Raises `NotThere` if there is no room for it."""
+    """List what is wrong with the pages of an environment that a peer uses.
+
+    Checks an online copy in the directory for temporary files. Raises `NotThere` if there is no room for it.
+    """
     _must_take_locks(path)
     with TemporaryDirectory(prefix="shardkv-inspect-") as folder:
         needed, room = read_file_sizes(path).needed_bytes, shutil.disk_usage(folder).free
@@ -202,7 +211,7 @@ class OpenPeer:
         return self.without_state == OWN_MACHINE
 
     def warning(self) -> dict[str, str]:
-        """For an answer (see `verbs`): the key `cut_off` if a part of its file is gone, else `warning` if log/ is."""
+        """Return a key for an answer (see `verbs`): `cut_off` if a part of its file is gone, else `warning` if log/ is."""
         lacks = [self.without_log and f"this answer is without log/: {self.without_log}", self.cut]
         return {"cut_off" if self.cut else "warning": "; ".join(filter(None, lacks))} if any(lacks) else {}
 
@@ -232,9 +241,12 @@ class OpenPeer:
 
     @contextmanager
     def view(self, shards: int | None = None) -> Iterator[View]:
-        """A view of both environments. Keep it short: while it is open, a running peer cannot reuse pages. `shards`
-        is the cluster's number of shards, for a group whose state does not say it yet. Raises `StoreError` if state/
-        cannot be used, `FormatMismatch` if the state says another number."""
+        """Open a view of both environments.
+
+        Keep it short: while it is open, a running peer cannot reuse pages. `shards` is the cluster's number of shards, for
+        a group whose state does not say it yet. Raises `StoreError` if state/ cannot be used, `FormatMismatch` if the state
+        says another number.
+        """
         if self.without_state:
             raise StoreError(self.without_state)
         with ExitStack() as stack:
@@ -272,7 +284,7 @@ def _machine(stamp: Stamp) -> VersionedMachine:
 
 
 def tables_of(stamp: Stamp, *, with_log: bool) -> tuple[str, ...]:
-    """The tables of the environment that a stamp names. `with_log`: the peer has a log, so it is not a kvsrv."""
+    """Return the tables of the environment that a stamp names. `with_log`: the peer has a log, so it is not a kvsrv."""
     if stamp.kind == "log":
         return LOG_TABLES
     machine = _machine(stamp)
@@ -291,7 +303,7 @@ def _own_tables(path: Path) -> tuple[str, ...]:
 
 
 def mismatch(stamps: Mapping[str, Stamp]) -> str:
-    """What is wrong if log/ and state/ belong to two peers, else ""."""
+    """Return what is wrong if log/ and state/ belong to two peers, else ""."""
     a, b = stamps.get("log", stamps["state"]), stamps["state"]
     if (a.cluster, a.gid, a.peer, a.incarnation) == (b.cluster, b.gid, b.peer, b.incarnation):
         return ""
@@ -306,23 +318,27 @@ def open_peer(directory: Path, *, mixed: bool = False) -> AbstractContextManager
 
 
 def open_log(directory: Path, *, cut: bool = False) -> AbstractContextManager[OpenPeer]:
-    """As `open_peer`, for callers that need only log/: state/ may be missing, damaged or of another state machine. With
-    `cut`, a log/ that is cut off is opened too, if enough is left of it. The caller must pass on `OpenPeer.warning`."""
+    """Open a peer of which only log/ is needed.
+
+    Unlike with `open_peer`, state/ may be missing, damaged or of another state machine. With `cut`, a log/ that is cut off
+    is opened too, if enough is left of it. The caller must pass on `OpenPeer.warning`.
+    """
     return _open(directory, ("log",), cut=cut)
 
 
 def open_state(directory: Path) -> AbstractContextManager[OpenPeer]:
-    """As `open_log` with `cut`, the other way round."""
+    """Open a peer of which only state/ is needed, even if that is cut off. The caller must pass on `OpenPeer.warning`."""
     return _open(directory, ("state",), cut=True)
 
 
 def open_either(directory: Path) -> AbstractContextManager[OpenPeer]:
-    """As `open_peer`, if at least one environment can be used."""
+    """Open a peer like `open_peer`, if at least one environment can be used."""
     return _open(directory, ())
 
 
 @contextmanager
 def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut: bool = False) -> Iterator[OpenPeer]:
+    """Open both environments. Raise the error of one that is `needed`, and note that of another in the result."""
     paths = _paths(directory)
     with watching(paths.values()) as stopped, ExitStack() as stack:
         engines: dict[str, LmdbEngine] = {}
@@ -359,7 +375,7 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
 
 @contextmanager
 def _because(cause: str) -> Iterator[None]:
-    """LMDB's errors name only the symptom."""
+    """Report a `StoreError` as damage with this `cause`, if one is given. LMDB's errors name only the symptom."""
     try:
         yield
     except StoreError as error:
@@ -370,8 +386,11 @@ def _because(cause: str) -> Iterator[None]:
 
 
 def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[Path, str]:
-    """What LMDB may open, and what is wrong with it. For a stopped peer whose file is too short, that is a copy which is
-    filled up with zeros. To read a missing page in the file itself would kill the process."""
+    """Return the path that LMDB may open, and what is wrong with it.
+
+    For a stopped peer whose file is too short, that is a copy which is filled up with zeros. To read a missing page in the
+    file itself would kill the process.
+    """
     if not stopped:
         _must_take_locks(path)
         check_structure(path)
@@ -396,7 +415,7 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
 
 
 def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
-    """The stamp and the engine of the environment at `path`, read from `source`."""
+    """Return the stamp and the engine of the environment at `path`, read from `source`."""
     open_tables = partial(LmdbEngine.open_readonly, source, lock=lock, check=False, growing=lock)
     try:
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:

@@ -52,7 +52,7 @@ class EntrySource:
                 self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
 
     def reach(self) -> Row:
-        """{first, last, problem}: its entries, and why it may lack some that the peer had kept, or ""."""
+        """Return {first, last, problem}: the range of its entries, and why it may lack some that the peer had kept, or ""."""
         problem = ""
         if self._kept_to and not self.low == 1 <= self.high:
             from shardkv.tools.inspect.read.window import past_damage
@@ -64,15 +64,15 @@ class EntrySource:
         return chain(self.compacted(self.high), self.logged())
 
     def compacted(self, last: int) -> Iterator[Entry | Gap]:
-        """The entries up to `last` that only the kept past has."""
+        """Yield the entries up to `last` that only the kept past has."""
         return self.forwards(self.low, min(last, self._kept_to) if self._window else 0)
 
     def logged(self) -> Iterator[Entry | Gap]:
-        """The entries of the log."""
+        """Yield the entries of the log."""
         return readable_entries(self._log, *self._logged)
 
     def forwards(self, first: int, last: int) -> Iterator[Entry | Gap]:
-        """The entries first..last. `first` is at least `low`."""
+        """Yield the entries first..last. `first` is at least `low`."""
         if self._window is not None and first <= (end := min(last, self._joint - 1)):
             try:
                 for entry in self._window.kept_entries(first, end):
@@ -83,14 +83,14 @@ class EntrySource:
         yield from readable_entries(self._log, max(first, self._joint), last)
 
     def members_before(self, index: int) -> Membership | None:
-        """As `readable.members_before`."""
+        """Return the membership before an entry, like `readable.members_before`, but also from the recent past."""
         if self._window is None or index >= self._joint:
             return members_before(self._log, index)
         earlier = self.backwards(self.low, index - 1)
         return next((members_in(one) for one in earlier if one.kind is EntryKind.MEMBERSHIP), None)
 
     def backwards(self, first: int, last: int) -> Iterator[Entry]:
-        """Those that can be read, the last one first."""
+        """Yield the readable entries from `last` down to `first`."""
         yield from (one for one in backwards(self._log, max(first, self._joint), last) if isinstance(one, Entry))
         last = min(last, self._joint - 1)
         while self._window is not None and last >= first:
@@ -100,6 +100,6 @@ class EntrySource:
 
 
 def kept(directory: Path) -> Row:
-    """The `reach` of a peer's log and kept past."""
+    """Return the `reach` of a peer's log and kept past."""
     with open_log(directory) as peer:
         return EntrySource(peer, to_read=False).reach()

@@ -45,12 +45,14 @@ class LogTail:
         self._wait_for = self.next
 
     def continue_in(self, engine: LmdbEngine) -> None:
-        """The log has a new file."""
+        """Go on in a log that was opened again."""
         self._engine, self._txnid = engine, -1
 
     def news(self) -> Iterator[Row | Entry]:
-        """New entries, and {event: truncated | compacted | unreadable, from, to}. Nothing if there was no commit.
-        Raises `StoreError`, and `Started`: then go on with `continue_in`."""
+        """Yield new entries, and {event: truncated | compacted | unreadable, from, to}.
+
+        Yield nothing if there was no commit. Raises `StoreError`, and `Started`: then go on with `continue_in`.
+        """
         check_all()
         txnid = self._engine.last_txnid()
         if txnid == self._txnid:
@@ -62,7 +64,7 @@ class LogTail:
         self._txnid = txnid
 
     def _checked_batch(self) -> tuple[list[Row | Entry], bool]:
-        """The next batch. If a stopped peer has started meanwhile, it is forgotten."""
+        """Read the next batch. If a stopped peer has started meanwhile, it is forgotten."""
         before = self.next, self._seen.copy() if is_watching() else self._seen
         try:
             with self._engine.read() as txn:
@@ -75,6 +77,7 @@ class LogTail:
                 raise
 
     def _batch(self, txn: ReadTxn) -> tuple[list[Row | Entry], bool]:
+        """Return the next events and entries, and whether they reach the end of the log."""
         news: list[Row | Entry] = []
         first_replaced = self._first_replaced(txn)
         if first_replaced is not None:
@@ -104,8 +107,10 @@ class LogTail:
         return news, is_complete
 
     def _first_replaced(self, txn: ReadTxn) -> int | None:
-        """The first shown index that holds another entry now, or none now. Looks from the end backwards: if an entry
-        is still the same, so are those before it. Compacted entries do not count."""
+        """Return the first shown index that holds another entry now, or none now.
+
+        The search goes backwards: if an entry is still the same, so are those before it. Compacted entries do not count.
+        """
         base, _ = read_base(txn)
         first = None
         for index in reversed(self._seen):
@@ -121,16 +126,18 @@ class LogTail:
         return first
 
     def again(self, index: int) -> bool:
-        """Whether the index was shown before, with another entry."""
+        """Record that an index is shown. Return whether it was shown before, with another entry."""
         before, self._highest = self._highest, max(self._highest, index)
         return index <= before
 
 
 def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
-    """New entries with the keys of `log --json` and `again`: the index was shown before, with another entry. In
-    between {event: following | truncated | compacted | unreadable | stopped | started | idle}. An idle event comes
-    every second, so that this process notices when its reader is gone. Runs as long as the process that has started it.
-    Raises `StoreError`."""
+    """Yield new entries with the keys of `log --json` and `again`.
+
+    `again` says that the index was shown before, with another entry. In between come {event: following | truncated |
+    compacted | unreadable | stopped | started | idle}. An idle event comes every second, so that this process notices when
+    its reader is gone. It runs as long as the process that has started it. Raises `StoreError`.
+    """
     with ExitStack() as opened:
         files = _log_files(directory)
         peer = opened.enter_context(open_log(directory))
@@ -177,7 +184,7 @@ def _open_again(directory: Path, opened: ExitStack, tail: LogTail) -> None:
 
 
 def _log_files(directory: Path) -> list[int]:
-    """The inodes of the log's files, which change when the peer shrinks it. Empty while one is missing."""
+    """Return the inodes of the log's files, which change when the peer shrinks it. The list is empty while one is missing."""
     try:
         return [(directory / "log" / name).stat().st_ino for name in (DATA_FILE, LOCK_FILE)]
     except OSError:
@@ -185,7 +192,7 @@ def _log_files(directory: Path) -> list[int]:
 
 
 def _runs(directory: Path) -> bool:
-    """Whether a peer holds the lock of log/, from the list of the kernel."""
+    """Return whether a peer holds the lock of log/, according to the kernel's list."""
     try:
         inode = f":{(directory / 'log' / OWNER_FILE).stat().st_ino} "
         with Path("/proc/locks").open() as stream:

@@ -98,8 +98,7 @@ def history(
 
 
 def token_names(directory: Path) -> Row:
-    """Of a controller: {cluster, names}, the name of each token that its history has, by its id in hex. Withdrawn ones are
-    among them."""
+    """Return {cluster, names} of a controller: the name of each token in its history, withdrawn or not, by its id in hex."""
     with open_log(directory) as peer:
         names = {token_id(grant.verifier).hex(): grant.name for grant in _last_grants(peer) or ()}
         if not peer.is_kvsrv:
@@ -121,8 +120,10 @@ def _logged_grants(peer: OpenPeer) -> Iterator[Grant]:
 
 
 def access(directory: Path, same_cluster: bool) -> Row:
-    """Of a peer that was just imported: {lines}, which say who may use its cluster. There are none unless it is a controller.
-    All its log counts: a leader commits all that it has."""
+    """Return {lines} that say who may use the cluster of a peer that was just imported.
+
+    Only a controller has any. Its whole log counts, because a leader commits all that it has.
+    """
     from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.cluster.old_keys import access_lines, revived_text
 
@@ -137,7 +138,7 @@ def access(directory: Path, same_cluster: bool) -> Row:
 
 
 def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
-    """None if they are not known, for example because the peer waits for a snapshot."""
+    """Return the grants at the end of the log, or None if they are unknown, as while the peer waits for a snapshot."""
     with suppress(StoreError, CodecError):
         last = 0 if peer.is_kvsrv else reach(peer).last
         with moment(peer, through_log=not peer.is_kvsrv, committed=last) as now:
@@ -159,7 +160,7 @@ class _Subject:
     directory: Path
 
     def played(self, player: Player, entry: Entry) -> Iterator[Row]:
-        """Apply an entry, except the writes to other shards. Yields those that touch the key."""
+        """Apply an entry, except its writes to other shards. Yield the operations that touch the key, and its expiry."""
         for number, operation in enumerate(player.go_to(entry)):
             decoded = decoded_operation(operation)
             command = decoded.command
@@ -189,7 +190,7 @@ class _Subject:
         player.settle()
 
     def remembered(self, step: Step) -> Iterator[Row]:
-        """The operations on the key in an entry whose state is not known."""
+        """Yield the operations on the key in an entry whose state is not known."""
         for number, one in enumerate(operations_of(step.entry)):
             if one.command is None or shard_for(one.command, self.shards) != self.shard:
                 continue
@@ -198,7 +199,7 @@ class _Subject:
                 yield self._row(step.entry, number, one, outcome and outcome | {"version_after": None})
 
     def _touches(self, command: Command) -> bool:
-        """Whether a command on the shard names the key, or changes where it is served."""
+        """Return whether a command on the shard names the key, or changes where it is served."""
         if isinstance(command, Transact):
             return self.key in command.keys
         if isinstance(command, KeyCommand):
@@ -216,14 +217,14 @@ class _Subject:
         return any(isinstance(step, AddStep) and step.key == self.key for step in steps)
 
     def _version(self, player: Player) -> int | None:
-        """The key's version: 0 if it is missing, None if the group does not hold the shard."""
+        """Return the key's version: 0 if it is missing, None if the group does not hold the shard."""
         if player.machine.record(player.view, self.shard).state not in HELD:
             return None
         row = self._stored(player)
         return 0 if row is None else row.version
 
     def _stored(self, player: Player) -> versioned.StoredRow | None:
-        """The key's row, if the group holds it and it has not expired."""
+        """Return the key's row, if the group holds it and it has not expired."""
         record = player.machine.record(player.view, self.shard)
         if record.state not in HELD:
             return None

@@ -50,8 +50,9 @@ KEYS = (
 
 
 def info(directory: Path) -> Row:
-    """What `inspect info` shows, with `KEYS`. What a peer of its kind does not have is null. Positions are [term,
-    index].
+    """Return what `inspect info` shows, with `KEYS`.
+
+    What a peer of its kind does not have is null. Positions are [term, index].
 
     `highest` is the greatest position that was ever stored in log/, and `hard_copies` how many of the two copies of
     the hard state can be read. `state_hash` is stored with the state, `state_hash_now` is computed from it. `config`
@@ -91,7 +92,7 @@ def info(directory: Path) -> Row:
 
 
 def starts(directory: Path) -> list[Row]:
-    """Each `Start` in a peer's journal. Raises `NotThere` for a kvsrv, and `StoreError`."""
+    """Return each `Start` in a peer's journal. Raises `NotThere` for a kvsrv, and `StoreError`."""
     with open_log(directory) as peer:
         return _starts(_journal(peer))
 
@@ -106,13 +107,13 @@ def _starts(journal: list[Row]) -> list[Row]:
 
 
 def who(directory: Path) -> Row:
-    """The `heading` of a peer, and `shard_count`: the number of shards, null if it is not known."""
+    """Return the `heading` of a peer, and `shard_count`: the number of shards, null if it is not known."""
     with open_log(directory) as peer:
         return {**heading(peer), "shard_count": shard_count(peer)}
 
 
 def heading(peer: OpenPeer) -> Row:
-    """The peer's identity, and the positions of its log and its state. Those of a kvsrv are 0."""
+    """Return the peer's identity, and the positions of its log and its state. Those of a kvsrv are 0."""
     stamp = peer.stamp
     row: Row = {
         "name": peer.name,
@@ -189,8 +190,11 @@ def _servers(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
 
 
 def _past(peer: OpenPeer) -> Row:
-    """{first, time_ms, bytes}: the position and the time of the earliest state in the peer's window, and the size of past/.
-    The time is null if no command comes before that state."""
+    """Return {first, time_ms, bytes}: the position and the time of the earliest state in the peer's window, and the size of
+    past/.
+
+    The time is null if no command comes before that state.
+    """
     size = None
     with suppress(OSError):
         size = sum(DiskFiles(peer.directory / FOLDER).sizes().values())
@@ -199,8 +203,10 @@ def _past(peer: OpenPeer) -> Row:
 
 
 def committed_configuration(peer: OpenPeer) -> Row:
-    """The configuration of a controller as of its durable commit. If its log does not continue its state, the stored
-    one."""
+    """Return the configuration of a controller as of its durable commit.
+
+    If its log does not continue its state, return the stored one.
+    """
     shards = shard_count(peer)
     with suppress(CorruptLog, CorruptRecord), moment(peer, through_log="log" in peer.engines) as now:
         return configuration_at(now, shards)
@@ -220,8 +226,9 @@ def configuration_at(now: Moment, shards: int | None) -> Row:
 
 
 def recovers(peer: OpenPeer, head: Row) -> Row:
-    """What the peer would have after a start, from its own disk: {text, snapshot, entries, later, later_text,
-    contradiction}. `head` is its `heading`.
+    """Work out what the peer would have after a start, from its own disk.
+
+    The result is {text, snapshot, entries, later, later_text, contradiction}. `head` is its `heading`.
 
     It takes the stored state, which is as of the index `snapshot`, and applies the `entries` that it knows to be
     committed. Its log has `later` more, whose fate it learns from its group; `later_text` says what they would change.
@@ -277,6 +284,7 @@ def _holds_at(peer: OpenPeer, index: int) -> str:
 
 
 def _holds(now: Moment) -> str:
+    """Describe a state: a controller's configuration, or a group's keys and shards."""
     if now.is_controller:
         config = configuration_at(now, None)
         if config["num"] is None:

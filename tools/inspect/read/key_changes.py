@@ -18,8 +18,11 @@ from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, multiline
 
 
 def outcomes_with_values(step: Step, style: Style) -> list[Row | None]:
-    """As `outcomes_of`. If the state is known, an outcome has only `text` and `values`: [before, after] for each key of
-    `keys_in`. Each is [version, value, expires_ms], or the reason why there is none."""
+    """Apply an entry like `outcomes_of`, and add the values of its keys to the outcomes.
+
+    If the state is known, an outcome has only `text` and `values`: [before, after] for each key of `keys_in`. Each is
+    [version, value, expires_ms], or the reason why there is none.
+    """
     if (player := step.player) is None:
         return outcomes_of(step)
     player.go_to(step.entry)

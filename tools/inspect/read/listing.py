@@ -46,9 +46,10 @@ from shardkv.tools.inspect.words import DAY_MS, Row, is_text, key_meant, quoted
 
 @dataclass(frozen=True)
 class Wanted:
-    """Which entries to show. An entry must meet all conditions. For those on keys, shards, sessions, authors and
-    commands it is
-    enough that one of its operations does. `limit`: only the first so many entries, `tail`: only the last.
+    """The conditions on the entries to show.
+
+    An entry must meet all conditions. For those on keys, shards, sessions, authors and commands it is enough that one of
+    its operations does. `limit`: only the first so many entries, `tail`: only the last.
 
     `key` and `prefix` are in hex. `by` is an author as `token_name` words it, or only the noun, name or id in that.
     `session` is [client] or [client, sequence number]; a client also fits if its number begins with the
@@ -98,11 +99,11 @@ class Wanted:
         return prefix, key_meant(prefix)
 
     def wants(self, key: bytes) -> bool:
-        """Whether this is a key that was asked for. Without a condition on keys, all are."""
+        """Return whether this is a key that was asked for. Without a condition on keys, all are."""
         return key in self._keys if self.key is not None else key.startswith(self._prefixes)
 
     def matches(self, entry: Entry, style: Style) -> bool:
-        """Whether the entry meets the conditions."""
+        """Return whether the entry meets the conditions."""
         if self._everything:
             return True
         if self.term is not None and entry.id.term != self.term:
@@ -121,7 +122,7 @@ class Wanted:
         return False
 
     def fits(self, one: Decoded, style: Style) -> bool:
-        """Whether an operation meets the conditions."""
+        """Return whether an operation meets the conditions."""
         operation, command, _ = one
         if self.session is not None:
             # A table shows only the first digits of a client. Client 0 stands for no session, and has no digits.
@@ -171,8 +172,11 @@ def _first_word(one: Decoded, style: Style) -> str:
 def style_of(
     peer: OpenPeer, shards: int | None = None, authors: bool = False, names: Row | None = None, **style: Any
 ) -> Style:
-    """The style for a peer's entries. The keys of the controllers are in no shard. With `authors`, each operation has its
-    author; `names` are those of earlier tokens."""
+    """Return the style for a peer's entries.
+
+    The keys of the controllers are in no shard. With `authors`, each operation has its author; `names` are those of earlier
+    tokens.
+    """
     controller = peer.stamp.gid == 0
     style["author"] = cache(partial(token_name, directory=peer.directory, earlier=names)) if authors else None
     style.setdefault("members", partial(change_of_members, partial(members_before, peer.log), peer.stamp.gid))
@@ -180,7 +184,10 @@ def style_of(
 
 
 def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: int, *, by_keys: bool) -> int:
-    """The index at which the last `tail` wanted entries begin. `by_keys`: an entry counts once for each of its keys."""
+    """Return the index at which the last `tail` wanted entries begin.
+
+    `by_keys`: an entry counts once for each of its keys.
+    """
     first = last + 1
     left = wanted.tail
     if not left:
@@ -200,7 +207,7 @@ def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: in
 
 
 def _with_days(wanted: Wanted, source: EntrySource) -> Wanted:
-    """With the day of the last entry that has a time added to the times of day."""
+    """Return `wanted` with its times of day placed on the day of the last entry that has a time."""
     times = (one.time_ms for one in source.backwards(source.low, source.high))
     day = next(filter(None, times), 0) // DAY_MS * DAY_MS if wanted.of_day else 0
     return replace(wanted, **{name: getattr(wanted, name) + day for name in wanted.of_day})
@@ -229,11 +236,12 @@ def log(
     kept: bool = False,
     **options: Any,
 ) -> Iterator[Row]:
-    """The wanted entries as text. `options` are the fields of `Wanted` and the arguments of `style_of`. `form` is table,
-    jsonl, json (the same as jsonl), diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and
-    values in the outcomes), sizes (JSON with `operation_sizes`),
-    or count for no text. With `outcomes`, each operation has its outcome. With `kept`, compacted
-    entries come from the kept past.
+    """Yield the wanted entries as text.
+
+    `options` are the fields of `Wanted` and the arguments of `style_of`. `form` is table, jsonl, json (the same as jsonl),
+    diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the outcomes), sizes
+    (JSON with `operation_sizes`), or count for no text. With `outcomes`, each operation has its outcome. With `kept`,
+    compacted entries come from the kept past.
 
     First comes {first, last, readers, heading}: the indexes to look at, how many processes should share them, and the
     lines above a table. Then, for each block: {text, counts (by kind), shown (the last index in the text), through (the
@@ -326,12 +334,15 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: st
 
 
 def _key_name(key: bytes) -> str:
-    """In quotes only if it could not be typed otherwise, or would look like a binary key."""
+    """Show a key, in quotes only if it could not be typed otherwise, or would look like a binary key."""
     return key.decode() if key and is_text(key) and key_meant(key) == key else quoted(key, len(key))
 
 
 class _Writer:
-    """Turns the wanted entries into blocks of text. `left` is how many more are wanted, `gaps` what could not be read."""
+    """A formatter of the wanted entries as blocks of text.
+
+    `left` is how many more are wanted, `gaps` what could not be read.
+    """
 
     def __init__(self, peer: str, wanted: Wanted, style: Style, form: str) -> None:
         self._peer, self._wanted, self._style, self._form = peer, wanted, style, form
@@ -342,13 +353,13 @@ class _Writer:
         self.gaps: list[Gap] = []
 
     def overhear(self, found: Iterable[Entry | Gap]) -> None:
-        """Entries that are not shown, but tell what is new in later ones."""
+        """Give the narrator entries that are not shown, so that it knows what is new in later ones."""
         for entry in found:
             if isinstance(entry, Entry):
                 self._narrator.lines(entry)
 
     def block(self, found: Iterable[Told | Gap], end: int) -> Iterator[Row]:
-        """Some entries as a block, in parts if they are long."""
+        """Yield the wanted ones of these entries as a block, in parts if they are long."""
         lines: list[str] = []
         counts: Counter[str] = Counter()
         size = shown = 0
@@ -384,6 +395,7 @@ class _Writer:
         return entry_heading(entry) | {"sizes": sizes}
 
     def _text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
+        """Format one entry in the writer's form."""
         if self._form == "sizes":
             return self._encode(self._sizes(entry))
         if self._form == "diag":

@@ -32,7 +32,7 @@ from shardkv.tools.inspect.words import Row
 
 
 def disk_end(directory: Path) -> Row:
-    """A `DiskEnd`. Without state/, the log still helps to prove what is committed."""
+    """Return a `DiskEnd`. Without state/, the log still helps to prove what is committed."""
     with open_log(directory) as peer:
         shape, gid = log_shape(peer), peer.stamp.gid
         nums: dict[int, int] = {}
@@ -56,7 +56,7 @@ def disk_end(directory: Path) -> Row:
 
 
 def controllers(directory: Path, at_ms: int | None) -> Row:
-    """`Controllers`. The state has the history of configurations, so this needs no window."""
+    """Return the fields of `Controllers`. The state has the history of configurations, so this needs no window."""
     with open_peer(directory) as peer, peer.view() as view, overlaid(view, to_the_end=True) as player:
         value = partial(record_in, view.machine, player.view)
         if (current := value(CURRENT)) is None:
@@ -85,7 +85,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
 
 
 def handovers(directory: Path, shards: int, last: int) -> Iterator[Row]:
-    """Each freeze and install in the window up to index `last`, as a `Move`. Some may have had no effect."""
+    """Yield each freeze and install in the window up to index `last`, as a `Move`. Some may have had no effect."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         for entry in window.entries(window.first.index + 1, last):
             for move in events_of(entry):
@@ -103,8 +103,10 @@ def group_at(
     file: str,
     index: int | None = None,
 ) -> Row:
-    """A `GroupAt` for the time `at_ms`, or for an `index`. The rows in `keys`, a `KeyRange` in hex, are appended to `file`.
-    Entries after `committed` count only `with_undecided`."""
+    """Return a `GroupAt` for the time `at_ms`, or for an `index`.
+
+    The rows in `keys`, a `KeyRange` in hex, are appended to `file`. Entries after `committed` count only `with_undecided`.
+    """
     wanted = KeyRange(bytes.fromhex(keys[0]), None if keys[1] is None else bytes.fromhex(keys[1]), keys[2])
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         found = _position(window, at_ms, committed, with_undecided) if index is None else GroupAt(index)
@@ -120,6 +122,7 @@ def group_at(
 
 
 def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
+    """Find the last entry up to `at_ms`. If the window begins later, return only its earliest time."""
     reach = reach_in(window.view)
     committed = max(committed, reach.committed)
     last = max(reach.last, reach.stored.index)

@@ -21,7 +21,7 @@ from shardkv.tools.inspect.words import Row
 
 
 def outline(directory: Path, shards: int | None) -> Row:
-    """The fields of `ask.outlines.Outline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
+    """Return the fields of `ask.outlines.Outline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         view = window.view
         here = reach_in(view)

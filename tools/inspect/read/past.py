@@ -61,14 +61,14 @@ class Reach:
 
 
 def reach(peer: OpenPeer) -> Reach:
-    """The reach of a peer at this moment. Raises `StoreError`, `NotThere` for a kvsrv."""
+    """Return the reach of a peer at this moment. Raises `StoreError`, `NotThere` for a kvsrv."""
     _ = peer.log  # raises for a kvsrv
     with peer.view() as view:
         return reach_in(view)
 
 
 def reach_in(view: View) -> Reach:
-    """The reach of a peer in a view."""
+    """Return the reach of a peer in a view."""
     assert view.log is not None
     applied, _, state_hash = read_applied(view.meta)
     base, _ = read_base(view.log)
@@ -81,7 +81,7 @@ def reach_in(view: View) -> Reach:
 
 @contextmanager
 def own_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Player]:
-    """A player whose effects go to the disk: to the state in a folder of `imported`, or else to an empty one."""
+    """Open a player whose effects go to the disk: to the state in a folder of `imported`, or else to an empty one."""
     with peer.view(shards) as view:
         machine = view.machine
     tables = state_tables(machine.tables)
@@ -158,11 +158,14 @@ class Past:
         return [*self._limits, *blind]
 
     def steps(self) -> Iterator[Step | Gap]:
-        """Each index at most once, in order. Raises `StoreError`, and for a named export what `imported` does."""
+        """Yield a step or a gap for each index, at most once, in order.
+
+        Raises `StoreError`, and for a named export what `imported` does.
+        """
         return (step for step in self.walk() if not isinstance(step, Player))
 
     def walk(self) -> Generator[Step | Gap | Player, None, None]:
-        """As `steps`, and between them a player for each state from which the replay goes on."""
+        """Yield the `steps`, and between them a player for each state from which the replay goes on."""
         here = reach(self._peer)
         try:
             for export in self._exports(here):
@@ -204,8 +207,10 @@ class Past:
                 yield source
 
     def _through(self, source: OpenPeer, stack: ExitStack, name: str) -> Iterator[Step | Gap | Player]:
-        """The entries of the peer or of an export: first those up to its state, then those after it. `stack` holds the
-        source, and is taken over if its state is used."""
+        """Yield the entries of the peer or of an export: first those up to its state, then those after it.
+
+        `stack` holds the source, and is taken over if its state is used.
+        """
         view = stack.enter_context(source.view(self._shards))
         assert view.log is not None
         there = reach_in(view)
@@ -247,15 +252,17 @@ class Past:
         yield from self._entries(source, view, last)
 
     def _kept_from(self, window: Window, there: Reach, low: int) -> int:
-        """The index from which the kept past is used. It is that of the stored state if a replay from an export or from
-        entry 1 is at hand, and no work can be saved."""
+        """Return the index from which the kept past is used.
+
+        It is that of the stored state if a replay from an export or from entry 1 is at hand, and no work can be saved.
+        """
         if self._done + 1 >= max(low, self._since) and (self._player is not None or self._done == 0):
             return there.stored.index
         kept = window.start_for(max(self._done, self._since - 1)).index
         return there.stored.index if low == 1 and not 0 < kept < self._since else kept
 
     def _kept(self, window: Window, stored: int) -> Iterator[Step | Player]:
-        """The entries of the kept past that have not come yet."""
+        """Yield the entries of the kept past that have not come yet."""
         if self._done < stored:
             with window.player_at(self._done) as player:
                 yield player
@@ -264,7 +271,7 @@ class Past:
             self._done, self._player = stored, None
 
     def _check_joint(self, view: View, there: Reach, name: str) -> None:
-        """The entries so far must lead to those of this log."""
+        """Check that the entries so far lead to this log. If not, note damage, or raise `CorruptLog` for a named export."""
         assert view.log is not None
         if self._player is None:
             return
@@ -290,7 +297,7 @@ class Past:
             return False
 
     def _entries(self, source: OpenPeer, later: View, last: int, *, quietly: bool = False) -> Iterator[Step | Gap]:
-        """The entries of a source up to `last`. `quietly`: those before the first one that it has are compacted."""
+        """Yield the entries of a source up to `last`. `quietly`: those before the first one that it has are compacted."""
         first = self._done + 1
         if quietly:
             with source.log.read() as txn:
@@ -329,7 +336,7 @@ class Past:
 
 
 def shard_for(command: Command, shards: int) -> int | None:
-    """The shard of a command. None if it is for all of them."""
+    """Return the shard of a command, or None if it is for all shards."""
     if isinstance(command, GroupCommand):
         return None
     return shard_of(command.key, shards) if isinstance(command, KeyCommand) else command.shard
@@ -346,7 +353,7 @@ def outcomes_of(step: Step) -> list[Row | None]:
 
 
 def operations_of(entry: Entry) -> Sequence[Decoded]:
-    """The operations of an entry. If it cannot be decoded, its clients got an error, and it has none."""
+    """Return the operations of an entry. If it cannot be decoded, its clients got an error, and it has none."""
     with suppress(CodecError):
         return decoded(entry) if entry.kind is EntryKind.COMMAND else []
     return []
@@ -368,8 +375,10 @@ def played(player: Player, operation: Operation, command: Command | None) -> Row
 
 
 def _record(player: Player, command: Command | None) -> ShardRecord | list[ShardRecord] | int | None:
-    """The record of a command's shard without its time. It changes with each of the shard's rows. A floor may change all
-    records."""
+    """Return the record of a command's shard without its time.
+
+    It changes with each of the shard's rows. A floor may change all records.
+    """
     if isinstance(command, Identify):
         return player.machine.identity(player.view)
     if isinstance(command, RaiseFloor):
@@ -382,7 +391,7 @@ def _record(player: Player, command: Command | None) -> ShardRecord | list[Shard
 
 
 def remembered(later: View, operation: Operation, command: Command | None) -> Row | None:
-    """The outcome of an operation that is already applied, if a session still remembers its reply."""
+    """Return the outcome of an operation that is already applied, if a session still remembers its reply."""
     if not operation.client or not isinstance(command, KeyCommand):
         return None
     shard = shard_of(command.key, later.machine.shard_count(later.state))

@@ -35,8 +35,10 @@ class Gap(NamedTuple):
 
 
 def indexes(txn: ReadTxn) -> tuple[int, int]:
-    """The first and the last index that a log has, readable or not; (1, 0) if it is empty. Entries at or below the base
-    may be among them."""
+    """Return the first and the last index that a log has, readable or not; (1, 0) if it is empty.
+
+    Entries at or below the base may be among them.
+    """
     first = _index_of(lambda: next(txn.scan("entries"), None), lambda: read_base(txn)[0].index + 1)
     last = _index_of(lambda: txn.last("entries"), lambda: read_hard(txn).highest.index)
     return (1, 0) if first is None or last is None else (first, last)
@@ -54,7 +56,7 @@ def _index_of(record: Callable[[], tuple[bytes, bytes] | None], otherwise: Calla
 
 
 def ends(txn: ReadTxn) -> tuple[LogId, LogId] | None:
-    """The positions of the first and the last entry that can be read; None if there is none."""
+    """Return the positions of the first and the last entry that can be read; None if there is none."""
     first, last = indexes(txn)
     low = _first_readable(txn, range(first, last + 1))
     high = _first_readable(txn, range(last, first - 1, -1))
@@ -70,8 +72,11 @@ def _first_readable(txn: ReadTxn, among: range) -> LogId | None:
 
 
 def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
-    """Each index of first..last once and in order, as an entry or in a gap. They are read in batches, each as of
-    another moment. So they end earlier if a running peer removes its last entries meanwhile."""
+    """Yield each index of first..last once and in order, as an entry or in a gap.
+
+    They are read in batches, each as of another moment. So they end earlier if a running peer removes its last entries
+    meanwhile.
+    """
     while first <= last:
         with engine.read() as txn:
             batch = batch_from(txn, first, last)
@@ -82,17 +87,20 @@ def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | 
 
 
 def members_in(entry: Entry) -> Membership:
-    """What an entry of that kind says. Raises `CodecError`."""
+    """Decode a membership entry. Raises `CodecError`."""
     return unpack_membership(loads(entry.data))
 
 
 def leader_in(entry: Entry) -> list[int]:
-    """Who has appended a noop, and the number of its start. Raises `CodecError`."""
+    """Return the peer that has appended a noop, and the number of its start. Raises `CodecError`."""
     return array(loads(entry.data), 2)
 
 
 def members_before(engine: Engine, index: int) -> Membership | None:
-    """The membership before an entry. None if there is none, or it cannot be read. Raises `StoreError`, `CodecError`."""
+    """Return the membership before an entry, or None if there is none, or it cannot be read.
+
+    Raises `StoreError`, `CodecError`.
+    """
     with engine.read() as txn:
         (base, members), first = read_base(txn), indexes(txn)[0]
     for found in backwards(engine, base.index + 1 if index > base.index else first, index - 1):
@@ -104,7 +112,7 @@ def members_before(engine: Engine, index: int) -> Membership | None:
 
 
 def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
-    """The first batch of `readable_entries`."""
+    """Read one batch of `readable_entries`, from the index `expected` on."""
     batch: list[Entry | Gap] = []
     size = 0
     try:
@@ -133,13 +141,13 @@ def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
 
 
 def backwards(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
-    """The `readable_entries` from `last` down to `first`."""
+    """Yield the `readable_entries` from `last` down to `first`."""
     for end in range(last, first - 1, -BATCH):
         yield from reversed(list(readable_entries(engine, max(first, end - BATCH + 1), end)))
 
 
 def digest(entry: Entry) -> bytes:
-    """Eight bytes that are equal for two copies of one entry."""
+    """Return eight bytes that are equal for two copies of one entry."""
     head = b"%d %d %d %d %d " % (entry.id.term, entry.id.index, entry.kind, entry.level, entry.time_ms)
     return blake2b(head + entry.data, digest_size=8).digest()
 

@@ -71,7 +71,7 @@ class Target:
 
 @dataclass(frozen=True)
 class _Reached:
-    """The player is at the wanted index. `first` is the index that it started from, `text` says what from."""
+    """A player at the wanted index. `first` is the index that it started from, `text` says what from."""
 
     here: Reach
     player: Player
@@ -91,8 +91,11 @@ def replay(
     in_hex: bool,
     committed: int = 0,
 ) -> Iterator[Row]:
-    """The state at an index: a summary, then with `key` (in hex) this key, and with `prefix` (in hex) the rows that
-    begin with it. The first four options and `committed` are explained in `Target`."""
+    """Yield the state at an index.
+
+    First comes a summary, then the `key` if one is given, then the rows that begin with `prefix`. Both are in hex. `Target`
+    explains the first four options and `committed`.
+    """
     target = Target(to, None if export is None else Path(export), shards, uncommitted, committed)
     with open_peer(directory) as peer, replayed(peer, target) as (then, summary):
         yield summary
@@ -104,8 +107,10 @@ def replay(
 
 @contextmanager
 def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
-    """The state at the wanted index, and its summary. Raises `NotThere` if the index cannot be reached, or is not
-    committed and `uncommitted` is false."""
+    """Yield the state at the wanted index, and its summary.
+
+    Raises `NotThere` if the index cannot be reached, or is not committed and `uncommitted` is false.
+    """
     here = reach(peer)
     target = replace(target, shards=shard_count(peer, target.shards))
     index = _index(target, here)
@@ -156,7 +161,7 @@ def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | Non
 
 @contextmanager
 def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
-    """A state before the stored one, from the kept past or the kept exports."""
+    """Reach a state before the stored one, from the kept past or the kept exports."""
     here = reach(peer)
     to = _index(target, here)
     earliest = None
@@ -182,7 +187,7 @@ def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
 
 
 def _index(target: Target, here: Reach) -> int:
-    """The wanted index. Raises `NotThere` if the log does not have it, or it is not committed and must be."""
+    """Return the wanted index. Raises `NotThere` if the log does not have it, or it is not committed and must be."""
     committed = max(here.committed, target.committed)
     known = {"applied": here.stored.index, "commit": committed}
     to = known[target.to] if target.to in known else int(target.to)
@@ -195,6 +200,7 @@ def _index(target: Target, here: Reach) -> int:
 
 @contextmanager
 def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+    """Reach the wanted index from the target's export, or else from an empty state."""
     here = reach(peer)
     to = _index(target, here)
     logs = [(peer.log, to)]  # each with the last index to take from it
@@ -241,7 +247,7 @@ def _play_through(peer: OpenPeer, shards: int | None, player: Player, log: LmdbE
 
 @contextmanager
 def _from_stored(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
-    """The stored state, with the log after it, as of one moment."""
+    """Reach the wanted index from the stored state and the log after it, both as of one moment."""
     with peer.view(target.shards) as view:
         assert view.log is not None
         here = reach_in(view)
@@ -275,8 +281,10 @@ def _summary(then: Moment, reached: _Reached, committed: int) -> Row:
 
 
 def _comparison(peer: OpenPeer, here: Reach, then: Moment, from_stored: bool) -> Row:
-    """Compares only at the index of the stored state. If the replay has started from that state, only its hash is
-    compared."""
+    """Compare the replayed state with the stored one, if both have the same index.
+
+    If the replay has started from that state, only its hash is compared.
+    """
     row: Row = {"stored": list(here.stored), "stored_hash": here.stored_hash.hex(), "compared": "nothing"}
     findings: list[str] = []
     if then.at is None or then.at.index != here.stored.index:
@@ -299,7 +307,7 @@ def _comparison(peer: OpenPeer, here: Reach, then: Moment, from_stored: bool) ->
 
 
 def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -> Iterator[str]:
-    """Where the shards of two states of one group differ. In which scope their rows are does not matter."""
+    """Yield where the shards of two states of one group differ. In which scope their rows are does not matter."""
     for shard in range(machine.shard_count(replayed)):
         a, b = machine.record(replayed, shard), machine.record(stored, shard)
         if a._replace(incarnation=0) != b._replace(incarnation=0):
@@ -318,7 +326,7 @@ def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -
 def _unequal(
     table: str, views: tuple[ReadTxn, ReadTxn], scopes: tuple[bytes, bytes]
 ) -> Iterator[tuple[bytes, bytes | None, bytes | None]]:
-    """(key without its scope, its payload in each view) where they differ, in order of the keys."""
+    """Yield (key without its scope, its payload in each view) where they differ, in order of the keys."""
     streams = [view.scan(table, scope, prefix_stop(scope)) for view, scope in zip(views, scopes, strict=True)]
     heads = [next(stream, None) for stream in streams]
     while True:

@@ -42,8 +42,11 @@ _STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
 
 
 def events_of(entry: Entry, *, controller: bool = False) -> list[Logged]:
-    """What cannot be decoded had no effect, and says nothing. An entry of a group with only clients' commands is not
-    decoded at all."""
+    """Return the events in an entry.
+
+    What cannot be decoded had no effect, and gives none. A shard group's entry with only clients' commands is not decoded
+    at all.
+    """
     found: list[Logged] = []
     if entry.kind is EntryKind.COMMAND and not controller and not _MAY_TELL(entry.data):
         return found
@@ -87,7 +90,7 @@ def _of_controllers(operation: Operation) -> Iterator[Logged]:
 
 
 def record_of(key: bytes, value: bytes) -> Logged | None:
-    """What a record of the controllers says, in a put or in a state. Raises `CodecError`."""
+    """Decode a record of the controllers, from a put or a state, to its event if it has one. Raises `CodecError`."""
     if key == REPAIRS.encode():
         return Repaired([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
     if key == CURRENT.encode():

@@ -21,8 +21,7 @@ class ShardsUnknown(NotThere):
 
 
 def shard_count(peer: OpenPeer, given: int | None = None) -> int | None:
-    """The number that is `given`, or that in the state, or that in the settings beside the directory. None if none of
-    them has it."""
+    """Return the number of shards: the `given` one, the state's, that in the settings beside the directory, or else None."""
     if given is not None:
         return given
     if peer.stamp.gid and not peer.without_state:

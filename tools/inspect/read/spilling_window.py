@@ -25,9 +25,7 @@ _PRESENT, _DELETED = b"+", b"-"
 
 @contextmanager
 def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[Window]:
-    """Open the recent history on the disk of `peer` for a replay in bounded memory, for the duration of a `with` block. The
-    yielded `Window` gives the peer's log entries, and can restore its state as of an earlier entry. `shards` is the
-    cluster's number of shards, or None to find it on the disk.
+    """Open a peer's window for a replay in bounded memory. If `shards` is None, their number is found on the disk.
 
     Unlike with `open_window`, the caller may have only one `Player` at a time,
     and must call the window's `limit_memory` between entries.
@@ -39,11 +37,10 @@ def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[Window]
 
 
 class SpillingWindow(Window):
-    """This gives access to a peer's recent log entries and earlier states, as any `Window` does, but keeps bulky data on
-    disk instead of in memory.
+    """A `Window` that keeps bulky data on disk.
 
-    The records of old writes that it has read go to a temporary file. The changes that a replay of entries makes go to a
-    temporary database when they grow large. `stack` closes and deletes both.
+    The pieces that it has read go to a temporary file. A replay's changes go to a temporary database when they grow large.
+    `stack` closes and deletes both.
     """
 
     def __init__(self, peer: OpenPeer, view: View, shards: int | None, stack: ExitStack) -> None:
@@ -74,8 +71,10 @@ class SpillingWindow(Window):
         return Overlay(self._changes)
 
     def limit_memory(self, state: WriteTxn) -> None:
-        """Move the changes that a replay of log entries has made from memory to a temporary database, if they exceed
-        `MEMORY_BYTES`. `state` is the view of the `Player` that does the replay. Call this between entries."""
+        """Move a replay's changes to the temporary database if they exceed `MEMORY_BYTES`.
+
+        Call it between entries, with the player's view.
+        """
         assert isinstance(state, Overlay) and self._changes is not None
         if state.size_bytes <= MEMORY_BYTES:
             return
@@ -93,15 +92,15 @@ class SpillingWindow(Window):
 
 
 def _own(table: str) -> str:
-    """Return the name of the table in the temporary database that holds a replay's changes to the peer's table `table`. The
-    names must differ, because the peer has a table "meta" and the temporary database needs a "meta" of its own."""
+    """Name the temporary table for changes to `table`. It differs, because the temporary database needs its own "meta"."""
     return f"changed_{table}"
 
 
 class _ChangesOnDisk:
-    """This shows a peer's data, `state`, together with changes that a replay of log entries has made to it, without writing
-    to the peer's disk. The changes are in a temporary database, which the owner assigns to the attribute `engine`. Until
-    then, reads show `state` alone."""
+    """A peer's `state` with a replay's changes laid over it.
+
+    The changes are in a temporary database, which the owner assigns to `engine`. Until then, reads show `state` alone.
+    """
 
     def __init__(self, state: Readable) -> None:
         self._state, self.tables = state, state.tables
@@ -118,9 +117,10 @@ class _ChangesOnDisk:
 
 
 class _Both:
-    """This reads two transactions as one: a row that is written or deleted in `changes` hides the row with the same key in
-    `state`. `tables` are the names of the tables in `state`. Of the methods of a `ReadTxn` it has only `get` and `scan`,
-    because its only user, an `Overlay`, calls no others."""
+    """Two transactions read as one: a row that is written or deleted in `changes` hides that in `state`.
+
+    `tables` are those of `state`. It has only `get` and `scan`, because its only user, an `Overlay`, calls nothing else.
+    """
 
     def __init__(self, changes: ReadTxn, state: ReadTxn, tables: Sequence[str]) -> None:
         self._changes, self._state, self._names = changes, state, {table: _own(table) for table in tables}

@@ -67,14 +67,16 @@ class OneView:
 
     @contextmanager
     def read(self) -> Iterator[ReadTxn]:
-        """The transaction. It stays open afterwards."""
+        """Yield the transaction. It stays open afterwards."""
         yield self._txn
 
 
 class Player:
-    """Applies entries to a state as a peer does. `at` is the position of the last one. The effects stay in memory, or
-    with `spill` go to that engine, which is also the one that is read. Unless it is `bounded`, the caller limits how
-    much is applied. Call `close` at the end."""
+    """A state to which entries are applied as a peer applies them.
+
+    `at` is the position of the last one. The effects stay in memory, or with `spill` go to that engine, which is also the
+    one that is read. Unless it is `bounded`, the caller limits how much is applied. Call `close` at the end.
+    """
 
     def __init__(
         self,
@@ -130,7 +132,7 @@ class Player:
         return "duplicate" if isinstance(verdict, Replay) else "refused"
 
     def do_all(self, operations: Sequence[Operation]) -> None:
-        """`do` for each, without their replies. It is faster, because records and sessions are written only once."""
+        """Apply operations without their replies. Unlike with `do`, records and sessions are written only once."""
         at = AppliedAt(self.at, self._time_ms, self._level)
         for operation in operations:
             self._sessions.apply(operation, at)
@@ -170,7 +172,7 @@ class Player:
 
 @contextmanager
 def overlaid(view: View, *, to_the_end: bool = False) -> Iterator[Player]:
-    """A player over a view of a peer's state. Its effects stay in memory. `to_the_end`: it has applied the whole log."""
+    """Open a player over a view of a peer's state. Its effects stay in memory. `to_the_end`: it has applied the whole log."""
     engine = OneView(view.state, ("meta", *view.machine.tables))
     applied = ZERO if view.log is None else read_applied(view.meta)[0]  # a kvsrv has no log
     with closing(Player(view.machine, engine, applied)) as player:
@@ -179,8 +181,11 @@ def overlaid(view: View, *, to_the_end: bool = False) -> Iterator[Player]:
 
 
 def joins(log: ReadTxn, applied: LogId) -> bool:
-    """Whether the log continues the state at `applied`. It does not while a snapshot is being installed: the old
-    entries are removed at the end of that. Raises `CorruptLog` if the log contradicts the state."""
+    """Return whether the log continues the state at `applied`.
+
+    It does not while a snapshot is being installed: the old entries are removed at the end of that. Raises `CorruptLog` if
+    the log contradicts the state.
+    """
     base, _ = read_base(log)
     entry = next(read_entries(log, applied.index, applied.index), None)
     in_log = None if entry is None else entry.id
@@ -215,7 +220,7 @@ class Moment:
     shards_known: bool = True
 
     def heading(self) -> Row:
-        """Whose state it is, and as of when."""
+        """Return whose state it is, and as of when."""
         at, stored = (None if one is None else list(one) for one in (self.at, self.stored))
         return {"peer": self.peer, "at": at, "through_log": self.through_log, "stored": stored, "last": self.last}
 
@@ -224,9 +229,11 @@ class Moment:
 def moment(
     peer: OpenPeer, *, through_log: bool = False, shards: int | None = None, committed: int = 0
 ) -> Iterator[Moment]:
-    """The stored state, or with `through_log` the state as of the durable commit, or of the index `committed` if that is
-    greater. Keep it short, as `OpenPeer.view`, which also explains `shards`. Raises `StoreError`, `ShardsUnknown`, and
-    `NotThere` for the log of a kvsrv."""
+    """Open the stored state, or with `through_log` the state as of the durable commit.
+
+    The index `committed` counts instead if it is greater. Keep the block short: see `OpenPeer.view`, which also explains
+    `shards`. Raises `StoreError`, `ShardsUnknown`, and `NotThere` for the log of a kvsrv.
+    """
     if through_log:
         _ = peer.log  # raises for a kvsrv
     shards = shard_count(peer, shards)
@@ -252,7 +259,7 @@ def need_shards(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
 
 
 def record_in(machine: VersionedMachine, txn: ReadTxn, key: str) -> bytes | None:
-    """A record in the state of a controller."""
+    """Return a record in the state of a controller, or None if it is missing."""
     row = versioned.live_row(txn, scope_of(0, machine.record(txn, 0)), key.encode(), 0)
     return None if row is None else row.value
 
@@ -261,15 +268,18 @@ def record_in(machine: VersionedMachine, txn: ReadTxn, key: str) -> bytes | None
 
 
 def get(directory: Path, key: str, in_hex: bool, exact: bool = False, **options: Any) -> Row:
-    """A key (in hex): an object with the keys of `Moment.heading` and `meant_row`, with `exact` of `key_row`. `options` are
-    those of `moment`."""
+    """Look up a key that is given in hex.
+
+    The result has the fields of `Moment.heading` and `meant_row`, or with `exact` of `key_row`. `options` are those of
+    `moment`.
+    """
     with open_state(directory) as peer, moment(peer, **options) as now:
         row = (key_row if exact else meant_row)(now, bytes.fromhex(key), in_hex)
         return {**now.heading(), **peer.warning(), **row}
 
 
 def scan(directory: Path, through_log: bool, shards: int | None, committed: int = 0, **bounds: Any) -> Iterator[Row]:
-    """The heading, then `rows`, which explains `bounds`."""
+    """Yield the heading, then `rows`, which explains `bounds`."""
     with (
         open_state(directory) as peer,
         moment(peer, through_log=through_log, shards=shards, committed=committed) as now,
@@ -279,20 +289,23 @@ def scan(directory: Path, through_log: bool, shards: int | None, committed: int 
 
 
 def key_text(key: bytes, in_hex: bool) -> str:
-    """A key, complete: as text, or in hex if it is none or if that is wanted."""
+    """Show a whole key: in hex if it is binary or `in_hex` is true, else as text."""
     return key.hex() if in_hex else shown(key, MAX_KEY_BYTES)
 
 
 def meant_row(now: Moment, key: bytes, in_hex: bool) -> Row:
-    """As `key_row`. If there is no such key, but a binary one that is shown like it, then that one."""
+    """Return the `key_row` of a key. If it is missing, but a binary key is shown like it, return that one's."""
     row = key_row(now, key, in_hex)
     other = row if row["found"] or in_hex else key_row(now, key_meant(key), in_hex)
     return other if other["found"] else row
 
 
 def key_row(now: Moment, key: bytes, in_hex: bool) -> Row:
-    """A key with its shard, version and value. If it is not there, `found` is false, the version 0 and the value
-    null. The shard is null if the number of shards is not known."""
+    """Return a key with its shard, version and value.
+
+    If it is not there, `found` is false, the version 0 and the value null. The shard is null if the number of shards is not
+    known.
+    """
     shard = shard_of(key, now.machine.shard_count(now.txn))
     record = now.machine.record(now.txn, shard)
     row = {"key": key_text(key, in_hex), **_shard_row(shard, record), "shard": shard if now.shards_known else None}
@@ -312,10 +325,12 @@ def rows(
     shard: int | None = None,
     in_hex: bool = False,
 ) -> Iterator[Row]:
-    """The keys with `prefix` and start <= key < stop (all in hex) of all shards, or of one, in order of the keys. At
-    most `limit`. The last object is {shown, next}: `next` is the first key that the limit left out, in hex, or
+    """Yield the keys with `prefix` and start <= key < stop (all in hex) of all shards, or of one, in order of the keys.
+
+    There are at most `limit`. The last object is {shown, next}: `next` is the first key that the limit left out, in hex, or
     null. It also has `unreadable` if damaged rows were left out. Without `in_hex`, binary keys may be given as they are
-    shown."""
+    shown.
+    """
     if not in_hex:
         prefix, start, stop = _meant_prefix(now, prefix), _meant_bound(now, start), stop and _meant_bound(now, stop)
     txn = Skipping(now.txn)
@@ -339,13 +354,13 @@ def rows(
 
 
 def _meant_prefix(now: Moment, typed: str) -> str:
-    """The binary prefix that is shown like this text, unless a key begins with the text. Both are in hex."""
+    """Return the binary prefix that is shown like this text, unless a key begins with the text. Both are in hex."""
     meant = key_meant(bytes.fromhex(typed)).hex()
     return typed if meant == typed or "key" in next(rows(now, typed, limit=1, in_hex=True)) else meant
 
 
 def _meant_bound(now: Moment, typed: str) -> str:
-    """The binary key that is shown like this text, if the state has it and not the text. Both are in hex."""
+    """Return the binary key that is shown like this text, if the state has it and not the text. Both are in hex."""
 
     def has(key: str) -> bool:
         return next(rows(now, key, limit=1, in_hex=True)).get("key") == key
@@ -372,8 +387,10 @@ def _stream(
 
 
 def held(now: Moment, shard: int | None = None) -> Iterator[tuple[int, ShardRecord]]:
-    """The shards that have rows and sessions here, in order; with `shard` at most this one. Raises `NotThere` if the
-    cluster has no such shard."""
+    """Yield the shards that have rows and sessions here, in order; with `shard` at most this one.
+
+    Raises `NotThere` if the cluster has no such shard.
+    """
     if not now.shards_known:
         return
     try:
@@ -405,9 +422,11 @@ def _value_row(now: Moment, row: versioned.StoredRow, in_hex: bool) -> Row:
 
 
 def sessions(directory: Path, shard: int | None, client: str, limit: int, **options: Any) -> Iterator[Row]:
-    """The heading; for each shard its counters and then its clients' sessions, at most `limit` in all; last {shown,
-    more}, and `unreadable` as in `rows`. `client` chooses the clients whose number begins with these hex digits.
-    `options` are those of `moment`."""
+    """Yield the heading; for each shard its counters and then its clients' sessions, at most `limit` in all.
+
+    Last comes {shown, more}, and `unreadable` as in `rows`. `client` chooses the clients whose number begins with these hex
+    digits. `options` are those of `moment`.
+    """
     first, last = (bytes.fromhex(client.ljust(CLIENT_DIGITS, digit)) for digit in "0f")
     with open_state(directory) as peer, moment(peer, **options) as now:
         yield now.heading() | peer.warning()
@@ -444,8 +463,10 @@ def _session_row(key: bytes, payload: bytes) -> Row:
 
 
 def reply_row(body: bytes | int, fields: int = 1) -> Row:
-    """A reply that a session remembers, or the length of a long one. `fields` is how many fields an OK has: those to a
-    client's commands have one."""
+    """Describe a reply that a session remembers, or the length of a long one.
+
+    `fields` is how many fields an OK has: those to a client's commands have one.
+    """
     if isinstance(body, int):
         return {"code": "OK", "fields": [f"{body} bytes" if body else "no longer kept"], "tick": None}
     try:
@@ -456,7 +477,7 @@ def reply_row(body: bytes | int, fields: int = 1) -> Row:
 
 
 def session_of(txn: ReadTxn, scope: bytes, client: int) -> Session | None:
-    """The session of a client, None if it has none. Raises `CorruptRecord`."""
+    """Return the session of a client, None if it has none. Raises `CorruptRecord`."""
     key = scope + u64(client)
     payload = txn.get(SESSIONS, key)
     return None if payload is None else _session(key, payload)

@@ -19,7 +19,10 @@ from shardkv.tools.inspect.words import Row
 
 
 def sums(directory: Path, edges: list[int]) -> Row:
-    """{sums}: the CRC of the entries from each index of `edges` to before the next one; null unless the peer has them all."""
+    """Return {sums}: the CRC of the entries from each index of `edges` to before the next one.
+
+    It is null unless the peer has them all.
+    """
     counts, crcs = [0] * (len(edges) + 1), [0] * (len(edges) + 1)
     with open_peer(directory) as peer:
         for index, count, data in _encoded(peer, edges):
@@ -30,7 +33,7 @@ def sums(directory: Path, edges: list[int]) -> Row:
 
 
 def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
-    """(first index, count, CBOR) of entries with no edge between them, the newest first."""
+    """Yield (first index, count, CBOR) of entries with no edge between them, the newest first."""
     with peer.view() as view:
         assert view.log is not None
         stored = checkpoint(view.state, view.machine.tables)

@@ -80,14 +80,14 @@ class Unapplied:
 
 
 def shape(directory: Path) -> Row:
-    """{cluster, gid, shape}: the fields of `LogShape`, null for a kvsrv. Raises `StoreError` and `CodecError`."""
+    """Return {cluster, gid, shape}: the fields of `LogShape`, null for a kvsrv. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         found = asdict(log_shape(peer)) if "log" in peer.engines else None
         return {"cluster": peer.stamp.cluster.hex(), "gid": peer.stamp.gid, "shape": found}
 
 
 def log_shape(peer: OpenPeer) -> LogShape:
-    """The shape of a peer's log. It needs no state/, and reads few entries. Raises `StoreError` and `CodecError`."""
+    """Read the shape of a peer's log. It needs no state/, and reads few entries. Raises `StoreError` and `CodecError`."""
     applied = ZERO, EMPTY
     with suppress(StoreError, CodecError), peer.view() as view:
         applied = read_applied(view.meta)[:2]
@@ -96,7 +96,7 @@ def log_shape(peer: OpenPeer) -> LogShape:
 
 
 def survey(directory: Path, with_state: bool = True) -> Row:
-    """The facts of a peer; only those of its log if state/ cannot be used. Raises `StoreError` and `CodecError`."""
+    """Read the facts of a peer; only those of its log if state/ cannot be used. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         if "log" not in peer.engines:
             with peer.view() as view:
@@ -109,7 +109,7 @@ def survey(directory: Path, with_state: bool = True) -> Row:
 
 
 def facts(peer: OpenPeer, view: View, unapplied: Unapplied | None = None) -> Row:
-    """The facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this view."""
+    """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this view."""
     found, applied = _identity(peer), ZERO
     if view.log is not None:
         applied, members, state_hash = read_applied(view.meta)
@@ -142,7 +142,7 @@ def _identity(peer: OpenPeer) -> Row:
 
 
 def _failed(peer: OpenPeer) -> Iterator[str]:
-    """The databases whose last commit has failed. The file that says so stays when the peer goes on."""
+    """Yield the databases whose last commit has failed. The file that says so stays when the peer goes on."""
     for kind, engine in peer.engines.items():
         if (number := failed_commit(engine.path)) is None or number < (last := engine.info().last_txnid):
             continue
@@ -193,7 +193,7 @@ def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], 
 def _shape(
     peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: Unapplied | None
 ) -> tuple[LogShape, Membership, Membership, Unapplied]:
-    """The shape, the memberships at its commit index and at its end, and what follows the stored state."""
+    """Return the shape, the memberships at its commit index and at its end, and what follows the stored state."""
     hard = read_hard(log)
     intent = read_intent(log)
     applied = stored[0]
@@ -223,7 +223,7 @@ def _shape(
 
 
 def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
-    """The lowest known position, and the last one of each term. Terms never fall, so they are found by bisection."""
+    """Return the lowest known position, and the last one of each term. Terms never fall, so they are found by bisection."""
 
     def term_at(index: int) -> int:
         if index == base.index:
@@ -248,7 +248,7 @@ def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
 
 
 def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
-    """(term, peer) for each term whose first entry is here."""
+    """Yield (term, peer) for each term whose first entry is here."""
     for term, first, _ in found.runs():
         with suppress(CodecError, StoreError):
             for entry in read_entries(log, first, first):
@@ -261,14 +261,17 @@ def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
 
 
 def shards_in(machine: VersionedMachine, state: ReadTxn) -> Iterator[tuple[int, str, int, int]]:
-    """Each shard that a group has or had, with the fields of `facts.Shard`."""
+    """Yield each shard that a group has or had, with the fields of `facts.Shard`."""
     for shard, record in enumerate(machine.records(state, slice(None))):
         if record.state is not State.ABSENT:
             yield shard, record.state.name.lower(), record.num, brought_by(record)
 
 
 def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
-    """`stages`: the stored state, and each later entry that changes it, committed or not. `changes`: see `_changes`."""
+    """Return {stages, changes} of a controller.
+
+    There is a stage for the stored state, and for each later entry that changes it, committed or not. See also `_changes`.
+    """
     with overlaid(view) as player:
         value = partial(record_in, view.machine, player.view)
 
@@ -288,6 +291,7 @@ def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
 
 
 def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
+    """Decode the records that `_configurations` reads to the fields of `facts.Stage`, except `at`."""
     current, following, packed_repairs, restoring, *outcomes = records
     repairs = unpack_repairs(packed_repairs)
     config = None if current is None else unpack_config(current)
@@ -323,9 +327,11 @@ def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
 
 
 def _changes(owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs) -> Iterator[tuple[int, int, int, int]]:
-    """(number of the change, shard, old group, new group) for each move. A shard that is where it was in the oldest of
-    these configurations counts as given by change 1: whichever did it, its number is not lower. So does one that a
-    rebuild or a recovery has given: it may have been there before."""
+    """Yield (number of the change, shard, old group, new group) for each move.
+
+    A shard that is where it was in the oldest of these configurations counts as given by change 1: whichever did it, its
+    number is not lower. So does one that a rebuild or a recovery has given: it may have been there before.
+    """
     before: tuple[int, ...] = ()
     for num, shards in owners:
         for shard, gid in enumerate(shards):

@@ -24,13 +24,13 @@ _DATE = re.compile(r"-- (?<=^-- )(\d{4}-\d\d-\d\d)\n", re.MULTILINE)  # with ^ f
 
 
 class Table:
-    """Makes the lines. It remembers the day."""
+    """A formatter of entries that remembers the day of the last one."""
 
     def __init__(self) -> None:
         self._day = ""
 
     def lines(self, row: Row, mark: str = " ") -> str:
-        """An object of `inspect log --json` as one or more lines. Each begins with `mark`."""
+        """Format an object of `inspect log --json` as one or more lines. Each begins with `mark`."""
         day, _, time = clock(row["time_ms"]).partition(" ")
         head = f"{mark}{row['index']:>6} {row['term']:>4} {time or '-':<12} "
         if operations := row.get("operations"):
@@ -47,13 +47,16 @@ class Table:
 
 
 def _note(row: Row) -> str:
-    """What the log of a cluster says of an entry."""
+    """Return the marks of an entry in a cluster's log: its side of a fork, and whether it may be uncommitted."""
     side = [safe(f"[fork: on {', '.join(row['peers'])}]")] if row.get("forked") else []
     return "  ".join([*side, *filter(None, [_FATES.get(row.get("fate", ""))])])
 
 
 def operation_text(operation: Row) -> str:
-    """An operation in words. After a tab: its outcome and its author if they were asked for, its shard and its session."""
+    """Put an operation into words.
+
+    After a tab come its outcome and its author if they were asked for, its shard and its session.
+    """
     after = []
     if "outcome" in operation:
         outcome = operation["outcome"]
@@ -71,8 +74,10 @@ def operation_text(operation: Row) -> str:
 
 
 class Screen:
-    """Prepares lines for standard output. Only a terminal gets them cut, and not if they must stay `whole`. For
-    `fold`, see `fitted`."""
+    """A filter that prepares lines for standard output.
+
+    Only a terminal gets them cut, and not if they must stay `whole`. For `fold`, see `fitted`.
+    """
 
     def __init__(self, *, whole: bool = False, fold: bool = False) -> None:
         self._fold = fold
@@ -80,7 +85,7 @@ class Screen:
         self._day = ""
 
     def text(self, lines: str) -> str:
-        """Lines of a `Table`, without a date that was shown already."""
+        """Prepare lines of a `Table`, without a date that was shown already."""
         lines = _DATE.sub(self._once, lines)
         if self._width is None:
             return lines.replace("\t", "  ")
@@ -92,8 +97,11 @@ class Screen:
 
 
 def fitted(line: str, width: int, *, fold: bool = False) -> str:
-    """A line as one or more of at most `width` columns. Only the words of an operation are cut. To make room, its shard,
-    its session and the usual author are dropped, unless `fold` keeps them. The rest goes to the next line."""
+    """Fit a line into one or more of at most `width` columns.
+
+    Only the words of an operation are cut. To make room, its shard, its session and the usual author are dropped, unless
+    `fold` keeps them. The rest goes to the next line.
+    """
     from rich.cells import cell_len, set_cell_size
 
     words, _, after = line.partition("\t")

@@ -23,8 +23,10 @@ _WORDS = {
 
 
 def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] | None = None) -> str:
-    """Who has sent an operation of the log in this peer's directory: "token shop", "the operator", "a peer", "the leader
-    itself", "a caller without a token", or "unknown" for an entry below level 3.
+    """Name the author of an operation of the log in this peer's directory.
+
+    The result is "token shop", "the operator", "a peer", "the leader itself", "a caller without a token", or "unknown" for
+    an entry below level 3.
 
     The names are from the peer's last list of tokens, and from `earlier`, which has older ones by their id in hex. A
     token that is in neither, because it was withdrawn, is shown by its id.
@@ -40,8 +42,11 @@ def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] 
 
 
 def without_verifiers(value: bytes) -> bytes:
-    """A record of the controllers as it may be shown. In a list of tokens, each verifier becomes a text of the same length
-    with the token's id: who has a verifier can pose as a server."""
+    """Return a record of the controllers as it may be shown.
+
+    In a list of tokens, each verifier becomes a text of the same length with the token's id: who has a verifier can pose as
+    a server.
+    """
     from shardkv.ctrler.config_store import unpack_grants  # which loads Trio
 
     with suppress(CodecError):

@@ -49,7 +49,7 @@ BATCH = 512
 
 
 def heading(peer: OpenPeer) -> Row:
-    """What `info.heading` says of the peer, and `voters`: those as of the log's base, none of a kvsrv."""
+    """Return what `info.heading` says of the peer, and `voters`: those as of the log's base, none of a kvsrv."""
     voters: list[list[int]] = []
     if "log" in peer.engines:
         with peer.log.read() as log:
@@ -61,7 +61,7 @@ def heading(peer: OpenPeer) -> Row:
 
 
 def sketch(directory: Path) -> Iterator[Row]:
-    """See the head of the module. Raises `StoreError` and `CodecError`."""
+    """Yield the sketch that the module's docstring describes. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         yield heading(peer)
         if "log" not in peer.engines:
@@ -84,8 +84,11 @@ def sketch(directory: Path) -> Iterator[Row]:
 
 
 def trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared: str = "") -> Iterator[Row]:
-    """See the head of the module. Compacted entries that are `known`, as (group, first, last), may be left out.
-    `compared` is as of `ask.traces.read_trace`. Raises `StoreError` and `CodecError`."""
+    """Yield the trace that the module's docstring describes.
+
+    Compacted entries that are `known`, as (group, first, last), may be left out. `compared` is as of
+    `ask.traces.read_trace`. Raises `StoreError` and `CodecError`.
+    """
     with open_log(directory) as peer:
         head = heading(peer)
         with suppress(StoreError, CodecError):  # a damaged log may have no shape, but still has entries to show
@@ -114,6 +117,7 @@ def _last_unknown(known: Sequence[tuple[int, int, int]], gid: int, base: int) ->
 def _entries(
     peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap], kind: str, compared: bool
 ) -> Iterator[Row]:
+    """Yield the events and gaps among `entries`, and their runs as objects of the type `kind`."""
     run: Row | None = None
     digests: list[bytes] = []
     begun_copies: set[tuple[int, int]] = set()
@@ -156,7 +160,10 @@ def _entries(
 
 
 def _number_in_force(peer: OpenPeer) -> int:
-    """That of `info.committed_configuration`, which loads all modules of a peer. 0 if it cannot be read."""
+    """Return the number of the configuration in force, or 0 if it cannot be read.
+
+    `info.committed_configuration` has it too, but loads all modules of a peer.
+    """
     for through_log in ("log" in peer.engines, False):
         with suppress(CorruptLog, CorruptRecord, CodecError), moment(peer, through_log=through_log) as now:
             value = record_in(now.machine, now.txn, CURRENT)

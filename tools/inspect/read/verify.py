@@ -101,7 +101,7 @@ a command from before 0.5.0 may ask for: the digests of the committed entries, a
 
 
 class _Progress:
-    """Counts the records of a peer that are checked. `tell` gets {done, total} now and then."""
+    """A count of the records of a peer that are checked. `tell` gets {done, total} now and then."""
 
     def __init__(self, peer: OpenPeer, tell: Callable[[Row], object]) -> None:
         self.tell = tell
@@ -117,7 +117,7 @@ class _Progress:
 
 
 def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
-    """The fields of `VerifyReport` for each directory, after any number of {done, total} and {first, digests}."""
+    """Yield the fields of `VerifyReport` for each directory, after any number of {done, total} and {first, digests}."""
     for directory in directories:
         report = verify_peer(directory, say, compared=compared)
         yield {**vars(report), "digests": report.digests.hex()}
@@ -126,8 +126,10 @@ def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
 def verify_peer(
     directory: Path, tell: Callable[[Row], object] = lambda progress: None, *, compared: Compared = False
 ) -> VerifyReport:
-    """What is wrong with a peer's directory. The digests take a fifth of the time: they are only made if the peer
-    will be `compared` with others."""
+    """Find what is wrong with a peer's directory.
+
+    The digests take a fifth of the time: they are only made if the peer will be `compared` with others.
+    """
     try:
         report = VerifyReport()
         for name, path in environments(directory).items():
@@ -149,7 +151,7 @@ def _damage_of(database: str) -> Problem:
 
 
 def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -> tuple[VerifyReport, bool]:
-    """The report, and whether the peer runs."""
+    """Check a directory once. Return the report, and whether the peer runs."""
     report = VerifyReport()
     for name, path in environments(directory).items():
         report.add(_damage_of(name), live_findings(path) if has_owner(path) else ())
@@ -208,15 +210,17 @@ _CONTENTS = {
 
 
 def record_count(peer: OpenPeer) -> int:
-    """How many records the peer has."""
+    """Count the peer's records."""
     return sum(engine.records(table) for engine in peer.engines.values() for table in engine.tables)
 
 
 def damaged_records(
     peer: OpenPeer, told: Callable[[int], object] = lambda count: None, only: str = ""
 ) -> Iterator[str]:
-    """The records that fail their check, and what they were. All records are read: a damaged one does not hide
-    others. `only` names one database."""
+    """Name the records that fail their check, and what they were.
+
+    All records are read: a damaged one does not hide others. `only` names one database.
+    """
     for kind, engine in peer.engines.items():
         for table in engine.tables if only in ("", kind) else ():
             for key, error, record in engine.damaged(table, told):
@@ -224,7 +228,7 @@ def damaged_records(
 
 
 def record_name(kind: str, table: str, key: bytes) -> str:
-    """Which record it is, for people."""
+    """Name a record for people."""
     number = int.from_bytes(key, "big") if table in ("entries", "journal") else shown(key, MAX_KEY_BYTES)
     return f"{kind}/{table}, record {number}"
 
@@ -247,7 +251,7 @@ def _what_it_was(kind: str, table: str, record: bytes) -> str:
 def _check_log(
     log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: Compared
 ) -> Unapplied | None:
-    """Returns what follows the stored state, if it has read that."""
+    """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not read."""
     read_boot(log)  # raises if the record is damaged
     _check_journal(log, report)
     applied, _, _ = read_applied(meta)
@@ -310,7 +314,7 @@ def _revokes(entry: Entry) -> bool:
 
 
 def _past(directory: Path, view: View, revokes: bool) -> Row:
-    """The facts `kept`, and `revokes` also for the recent past. Damage ends the search: see `past_damage`."""
+    """Return the facts `kept`, and `revokes` also for the recent past. Damage ends the search: see `past_damage`."""
     if view.log is None:
         return {}
     base = read_base(view.log)[0].index
@@ -329,7 +333,10 @@ def _past(directory: Path, view: View, revokes: bool) -> Row:
 def _positions(
     base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, at_end: LogId | None, hard: HardState
 ) -> Iterator[tuple[Problem, str]]:
-    """`at_applied` and `at_end` are the positions that the log has at the indexes of `applied` and `hard.log_end`."""
+    """Yield the contradictions between the log, the hard state and the state.
+
+    `at_applied` and `at_end` are the positions that the log has at the indexes of `applied` and `hard.log_end`.
+    """
     if at_end is None:
         lost = hard.log_end.index - last.index
         yield (
@@ -381,7 +388,7 @@ def _hash(view: View) -> Iterator[str]:
 
 
 def _shards(view: View) -> Iterator[str]:
-    """Each shard's rows and sessions against the counts, sizes and hashes in its records."""
+    """Check each shard's rows and sessions against the counts, sizes and hashes in its records."""
     for shard in range(view.machine.shard_count(view.state)):
         record = view.machine.record(view.state, shard)
         if record.state not in HELD:

@@ -27,7 +27,7 @@ from shardkv.tools.inspect.words import counted, position
 
 @contextmanager
 def open_window(peer: OpenPeer, shards: int | None = None, kinds: Iterable[Kind] = Kind) -> Iterator[Window]:
-    """The window of a peer at this moment. Raises as `OpenPeer.view`, and `NotThere` for a kvsrv."""
+    """Open the window of a peer at this moment. Raises as `OpenPeer.view`, and `NotThere` for a kvsrv."""
     _ = peer.log
     shards = shard_count(peer, shards)
     with peer.view(shards) as view:
@@ -35,7 +35,7 @@ def open_window(peer: OpenPeer, shards: int | None = None, kinds: Iterable[Kind]
 
 
 def past_damage(directory: Path) -> str:
-    """What is wrong with a peer's past/, or "". It is no fault: past/ is never synced, so a power cut can cause it."""
+    """Return what is wrong with a peer's past/, or "". It is no fault: past/ is never synced, so a power cut can cause it."""
     try:
         count = len(list(corrupt_files(DiskFiles(directory / FOLDER))))
     except OSError as error:
@@ -44,7 +44,10 @@ def past_damage(directory: Path) -> str:
 
 
 class Window:
-    """Use it while the `view` is open. Whether an entry after the stored state is committed is for the caller to check."""
+    """A peer's window, usable while the `view` is open.
+
+    Whether an entry after the stored state is committed is for the caller to check.
+    """
 
     def __init__(self, peer: OpenPeer, view: View, shards: int | None, kinds: Iterable[Kind] = Kind) -> None:
         assert view.log is not None
@@ -63,7 +66,7 @@ class Window:
                 yield self._put_away(piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds]))
 
     def _put_away(self, piece: Piece) -> Piece:
-        """The form in which a piece is kept until `_fetch` needs its frames. `SpillingWindow` overrides both."""
+        """Return the form in which a piece is kept until `_fetch` needs its frames. `SpillingWindow` overrides both."""
         return piece
 
     def _fetch(self, piece: Piece) -> Piece:
@@ -73,10 +76,10 @@ class Window:
         return Overlay(state)
 
     def limit_memory(self, state: WriteTxn) -> None:
-        """Call this between entries with the view of a player. This class keeps everything in memory."""
+        """Do nothing, unless a subclass spills to disk. Call it between entries with the view of a player."""
 
     def _back_to(self, index: int) -> list[Piece]:
-        """The pieces to undo for a state at or before this index, or else all that there are."""
+        """Return the pieces to undo for a state at or before this index, or else all that there are."""
         while self._before(self._pieces).at.index > index and (piece := next(self._older, None)):
             self._pieces.append(piece)
         return [piece for piece in self._pieces if piece.after.at.index > index]
@@ -85,11 +88,11 @@ class Window:
         return pieces[-1].before if pieces else self._stored
 
     def start_for(self, index: int) -> LogId:
-        """The last flushed state up to this index that can be restored, or else the earliest one."""
+        """Return the last flushed state up to this index that can be restored, or else the earliest one."""
         return self._before(self._back_to(index)).at
 
     def start_at(self, time_ms: int) -> Checkpoint:
-        """The last flushed state up to this group time that can be restored, or else the earliest one."""
+        """Return the last flushed state up to this group time that can be restored, or else the earliest one."""
         while not 0 < self._before(self._pieces).time_ms <= time_ms and (piece := next(self._older, None)):
             self._pieces.append(piece)
         return self._before([piece for piece in self._pieces if not 0 < piece.after.time_ms <= time_ms])
@@ -105,8 +108,10 @@ class Window:
         return 0 if self._base == ZERO else self._before(self._back_to(0)).time_ms
 
     def entries(self, first: int, last: int) -> Iterator[Entry]:
-        """The entries first..last, also compacted ones. They end early if the log does. Raises `NotThere` if the first one
-        is gone, and `StoreError` for damage."""
+        """Yield the entries first..last, also compacted ones.
+
+        They end early if the log does. Raises `NotThere` if the first one is gone, and `StoreError` for damage.
+        """
         first, joined = max(first, 1), True
         with suppress(CorruptRecord):  # the stored state has the effect of that entry
             joined = joins(self._log, self._stored.at)
@@ -120,8 +125,10 @@ class Window:
             yield entry
 
     def kept_entries(self, first: int, last: int) -> Iterator[Entry]:
-        """As `entries`, from past/ alone. They end at the stored state. Once `start_for` has read that far back, this
-        needs no open view."""
+        """Yield the `entries` from past/ alone.
+
+        They end at the stored state. Once `start_for` has read that far back, this needs no open view.
+        """
         if self.start_for(first - 1).index >= first:
             raise self._outside(first)
         for piece in reversed(self._back_to(first - 1)):
@@ -131,7 +138,10 @@ class Window:
 
     @contextmanager
     def player_at(self, index: int) -> Iterator[Player]:
-        """A player with the state after this entry. Raises `NotThere` outside the window, and `StoreError` for damage."""
+        """Open a player with the state after this entry.
+
+        Raises `NotThere` outside the window, and `StoreError` for damage.
+        """
         kept = self.start_for(index).index <= index
         if not kept and self._base != ZERO:
             raise self._outside(index)

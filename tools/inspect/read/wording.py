@@ -71,9 +71,11 @@ LISTED_KEYS = 3
 
 
 class Narrator:
-    """Puts the entries of one log into words. `controller`: the log is the controllers'. Give it their entries in order:
-    it then says only what is new in each record. `show` turns keys and values into text. `members` is
-    `change_of_members` for this log. `hide` replaces only the values."""
+    """A translator of one log's entries into words.
+
+    `controller`: the log is the controllers'. Give it their entries in order: it then says only what is new in each record.
+    `show` turns keys and values into text. `members` is `change_of_members` for this log. `hide` replaces only the values.
+    """
 
     def __init__(
         self,
@@ -90,7 +92,7 @@ class Narrator:
         self._records = _Records() if controller else None
 
     def lines(self, entry: Entry) -> list[str]:
-        """One line for each operation of an entry, or one for the entry. They have only printable characters."""
+        """Return one line for each operation of an entry, or one for the entry. They have only printable characters."""
         try:
             if entry.kind is EntryKind.NOOP:
                 leader, boot = leader_in(entry)
@@ -106,14 +108,14 @@ class Narrator:
             return [f"{entry.kind.name.lower()} that cannot be decoded, {counted(len(entry.data), 'byte')}"]
 
     def encoded(self, data: bytes) -> str:
-        """One command, as it is in an operation."""
+        """Describe an encoded command."""
         try:
             return self.command(decode_command(data))
         except CodecError:
             return f"command that cannot be decoded: {self._value(data)}"
 
     def command(self, command: Command) -> str:
-        """One command."""
+        """Describe a command."""
         if isinstance(command, Put):
             if self._records is not None and (text := self._records.told(command)):
                 return safe(text)
@@ -127,12 +129,17 @@ class Narrator:
         return _move(command) or self._fields(command)
 
     def for_key(self, command: Command | None, key: bytes) -> str | None:
-        """What a transaction or a live page does to one key. None if the words of the whole command say that well."""
+        """Say what a transaction or a live page does to one key.
+
+        Return None if the words of the whole command say that well.
+        """
         return _live_row(command, key) if isinstance(command, LiveChunk) else self.for_keys(command, key.__eq__)
 
     def for_keys(self, command: Command | None, wanted: Callable[[bytes], bool]) -> str | None:
-        """A transaction that also has other keys, with the wanted ones first: the line may be cut. None for any other
-        command."""
+        """Describe a transaction that also has other keys, with the wanted ones first: the line may be cut.
+
+        Return None for any other command.
+        """
         if not isinstance(command, Transact):
             return None
         others = sum(not wanted(key) for key in command.keys)
@@ -160,8 +167,11 @@ class Narrator:
         return " ".join([type(command).__name__.removesuffix("Step").lower(), *fields])
 
     def _lock(self, command: Transact) -> str:
-        """The three transactions of `shardkv.Lock`. The log does not mark them: they are known by their shape.
-        Another transaction may have that shape too, so the words leave out nothing that it writes or checks."""
+        """Describe one of the three transactions of `shardkv.Lock`, or return "".
+
+        The log does not mark them: they are known by their shape. Another transaction may have that shape too, so the words
+        leave out nothing that it writes or checks.
+        """
         if len(command.keys) > 1:
             return ""
         name = self._key(command.key)
@@ -219,7 +229,7 @@ class Narrator:
 
 
 def change_of_members(before: Callable[[int], Membership | None], gid: int, entry: Entry) -> str:
-    """What a membership changes: "server-1-3 added as a learner". "" if the one before it is not known."""
+    """Say what a membership changes: "server-1-3 added as a learner". Return "" if the one before it is not known."""
     with suppress(StoreError, CodecError):
         if old := before(entry.index):
             new = members_in(entry)
@@ -230,6 +240,7 @@ def change_of_members(before: Callable[[int], Membership | None], gid: int, entr
 
 
 def _fate_of(peer: int, old: Membership, new: Membership) -> str:
+    """Say what a change of the membership does to one peer, or return ""."""
     if peer not in new.peers:
         return "removed"
     role = "a voter" if new.is_voter(peer) else "a learner"
@@ -242,12 +253,13 @@ def _fate_of(peer: int, old: Membership, new: Membership) -> str:
     if old.is_voter(peer) != new.is_voter(peer):
         return f"becomes {role}"
     if added and added != added_before:
+        # `disk` is the id of the disk that the group accepts for this learner, or 0 for none.
         return {0: "has its old disk shut out", GIVEN_UP: "gives up its disk"}.get(added.disk, "has a disk admitted")
     return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
 
 
 def _is_conditional_batch(command: Transact) -> bool:
-    """Whether it only bundles inner transactions of one key each, as `load --keep-existing` does, and too many to list."""
+    """Return whether it only bundles too many one-key transactions to list, as `load --keep-existing` does."""
     return (
         not (command.checks or command.otherwise)
         and len(command.keys) > LISTED_KEYS
@@ -266,6 +278,7 @@ def _condition(version: int | None) -> str:
 
 
 def _move(command: Command) -> str:
+    """Describe a command that the controllers send to a group. Return "" for any other."""
     match command:
         case Freeze(shard, num, gid):
             return f"freeze shard {shard} for {_group(gid)} (change {num})"
@@ -352,7 +365,7 @@ class _Records:
         self._versions: dict[bytes, int] = {}
 
     def told(self, put: Put) -> str:
-        """The put of a record in words; "" if it is none."""
+        """Describe the put of a record. Return "" for any other put."""
         # A controller writes only a version that it has read. So of several puts for one version, the first one counts.
         late = put.version is not None and put.version <= self._versions.get(put.key, -1)
         before = self._change, self._current
@@ -459,7 +472,7 @@ _REFUSALS = {
 
 
 def outcome_words(command: Command | None, outcome: Row) -> str:
-    """What became of a command. `outcome` has effect, code and fields, as in `inspect history --json`."""
+    """Say what became of a command. `outcome` has effect, code and fields, as in `inspect history --json`."""
     code, fields = outcome["code"], outcome["fields"]
     if outcome["effect"] == "duplicate":
         return "a repeat, no effect"
@@ -474,7 +487,7 @@ def outcome_words(command: Command | None, outcome: Row) -> str:
 
 
 def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
-    """The outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
+    """Return the outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
     # Only in a conditional batch can one key be written and another one not.
     if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
         return outcome
@@ -498,6 +511,7 @@ def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Calla
 
 
 def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str:
+    """Say what a transaction did. Its reply is [whether its checks held, the result of each step ...]."""
     if not isinstance(reply, list):
         return "answered, the reply is no longer known"
     wrote = effect != "none" and has_written(command, reply)
@@ -512,7 +526,7 @@ def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str
 
 
 def _steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:
-    """The steps that a transaction has done, each with its result. Those of inner transactions are among them."""
+    """Yield the steps that a transaction has done, each with its result. Those of inner transactions are among them."""
     held, *results = reply
     for step, result in zip(command.steps if held else command.otherwise, results, strict=False):
         yield step, result
@@ -521,5 +535,5 @@ def _steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any
 
 
 def has_written(command: Transact, reply: list[Any]) -> bool:
-    """Whether a step of the transaction has written, by its reply."""
+    """Return whether a step of the transaction has written, by its reply."""
     return any(STEPS[type(step)].writes(result) for step, result in _steps_done(command, reply))

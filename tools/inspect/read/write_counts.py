@@ -1,4 +1,4 @@
-"""Counts the keys that each operation in a peer's window has created, overwritten and removed.
+"""Counts of the keys that each operation in a peer's window has created, overwritten and removed.
 
 The counts come from a replay, which compares the rows before and after each operation. So an operation that was refused, or
 was a client's retry, counts nothing. `shardkv.tools.inspect.ask.runs` groups the answers into runs.
@@ -48,18 +48,15 @@ def write_counts(
     around: tuple[int, int] | None,
     progress: bool = False,
 ) -> Iterator[Row]:
-    """Replay the log of the peer in `directory`, and count how many keys each operation has created, overwritten and
-    removed. Only keys that begin with `prefix` count, and only entries after the index `after` and up to the index `last`.
+    """Count by a replay the keys with `prefix` that each operation after the index `after`, up to `last`, has changed.
 
-    This yields dictionaries {"rows": [...]}, where each row is a list that describes one operation with the fields of
-    `ask.runs.Write`, except the group's id. The last dictionary has "start" and "start_ms", the index and the time after
-    which the count began (the time is None if it is not known), and "end", the index at which it ended.
+    Yield {rows}, each row with the fields of `ask.runs.Write` except the group. Last comes {start, start_ms, end}: the
+    index and the time (None if unknown) after which the count began, and the index at which it ended.
 
-    `shards` is the cluster's number of shards, or None to find it on the disk. If `key` is given, each row also says what
-    the operation did to that key. `prefix` and `key` are in hex. `names` maps the ids of access tokens to their names, to
-    say who wrote. `around` is a first and a last time in ms: it asks for a quick look at the batches and deletes between
-    them, which may leave out other writes. With `progress`, it also yields those reports.
-    Raises `StoreError` if the peer's data cannot be read.
+    With `key`, each row also says what happened to that key. `prefix` and `key` are in hex. If `shards` is None, their
+    number is found on the disk. `names` has the names of tokens by their ids. `around`, a first and a last time in ms, asks
+    for a quick look at the batches and deletes between them, which may leave out other writes. With `progress`, also yield
+    those reports. Raises `StoreError`.
     """
     wanted = bytes.fromhex(prefix)
     watched = None if key is None else bytes.fromhex(key)
@@ -159,7 +156,7 @@ def _counted(
 
 
 def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:
-    """Return the log index of the state from which a replay of a peer's recent history (`window`) can begin.
+    """Return the index of the state from which the replay can begin.
 
     That is a state from no later than the first time in `around`, if that is given and there is such a state. Otherwise it
     is the index `after`, if that is not 0 and the history reaches back so far, or else the index of the earliest state.
@@ -175,8 +172,7 @@ def _may_be_mass(entry: Entry) -> bool:
 
 
 def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes | None) -> list[object] | None:
-    """Apply `operation` to the replayed state in `player`, and describe what it did to the keys that begin with `prefix`.
-    Return None if it has changed none of them.
+    """Apply an operation, and describe what it did to the keys with `prefix`. Return None if it changed none.
 
     Otherwise return these fields of `ask.runs.Write`: the kind of operation, whether it is a batch, the numbers of keys
     named, created, overwritten and removed, the lowest and the highest changed key in hex, and what it did to the key
@@ -220,16 +216,17 @@ def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes |
 
 
 def _keys(command: KeyCommand) -> Iterable[bytes]:
-    """Return the keys that `command` may write, each once. For a transaction without nested ones and without an "otherwise"
-    branch, this takes a faster way than the general function `keys_in`."""
+    """Return the keys that `command` may write, each once. For a flat transaction this is faster than `keys_in`."""
     if isinstance(command, Transact) and not command.otherwise and Transact not in map(type, command.steps):
         return {step.key for step in command.steps}
     return keys_in(command)
 
 
 def _kind(command: KeyCommand) -> tuple[str, bool]:
-    """Return the kind of write that `command` is ("put", "load" for a batch of puts, "delete" or "transaction"), and
-    whether it has the form of a batch as `put_many`, `delete_many` or `shardkv load` send it."""
+    """Return the kind of a write, and whether it is a batch as of `put_many`, `delete_many` or `shardkv load`.
+
+    The kinds are "put", "load" (a batch of puts), "delete" and "transaction".
+    """
     if not isinstance(command, Transact):
         return "delete" if isinstance(command, Delete) else "put", False
     kinds = set() if command.checks else set(map(type, command.steps))

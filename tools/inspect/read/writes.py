@@ -48,7 +48,7 @@ _WHOLE = (State.SERVING, State.FROZEN)
 
 
 def writes(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
-    """The objects of `_stretches`, many at a time as {batch}. `only` limits them to these shards."""
+    """Yield the objects of `_stretches`, many at a time as {batch}. `only` limits them to these shards."""
     batch, size = [], 0
     for row in _stretches(directory, shards, None if only is None else set(only)):
         batch.append(row)
@@ -62,7 +62,7 @@ def writes(directory: Path, shards: int | None, only: list[int] | None = None) -
 
 
 def _stretches(directory: Path, shards: int | None, only: set[int] | None) -> Iterator[Row]:
-    """The stretches of a shard group's peer, with its whole log applied. An object with `shard` is one of:
+    """Yield the stretches of a shard group's peer, with its whole log applied. An object with `shard` is one of:
 
     * {begin, installed}: a stretch begins at this point. A point is [index, changes, hash, removed].
     * {rows}: some of the keys there, each as [key, version, value, expires_ms], with key and value in hex.
@@ -95,7 +95,10 @@ def _stretches(directory: Path, shards: int | None, only: set[int] | None) -> It
 
 
 def counts(directory: Path, shards: int) -> Row:
-    """{changes}: [shard, its count of changes] for each that a recovery could take from here. Raises `StoreError`."""
+    """Return {changes}: [shard, its count of changes] for each shard that a recovery could take from here.
+
+    Raises `StoreError`.
+    """
     with open_peer(directory) as peer, peer.view(shards) as view, overlaid(view, to_the_end=True) as player:
         records = enumerate(view.machine.records(player.view, slice(None)))
         return {"changes": [[shard, record.changes] for shard, record in records if record.state in _WHOLE]}
@@ -106,8 +109,11 @@ def _entry(entry: Entry) -> Row:
 
 
 def _hints(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]:
-    """What an entry may have done, as [shard, key, num, operation, value, author]: written a key, or begun to serve a shard
-    under the change `num`. `operation` is the same for its repeats. `value` is the CRC of a put without a condition."""
+    """Yield what an entry may have done, as [shard, key, num, operation, value, author].
+
+    It may have written a key, or begun to serve a shard under the change `num`. `operation` is the same for its repeats.
+    `value` is the CRC of a put without a condition.
+    """
     for operation, command, _ in operations_of(entry):
         if isinstance(command, Install | Keep):
             yield [command.shard, None, command.num, None, None, None]
@@ -119,7 +125,7 @@ def _hints(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]
 
 
 def _left(entry: Entry) -> list[list[object]]:
-    """The shards that an entry may have deleted, as [shard, num, whether it was revoked]."""
+    """Return the shards that an entry may have deleted, as [shard, num, whether it was revoked]."""
     commands = (one.command for one in operations_of(entry))
     return [[one.shard, one.num, isinstance(one, Revoke)] for one in commands if isinstance(one, DeleteShard | Revoke)]
 
@@ -137,20 +143,20 @@ def _may_write(command: KeyCommand) -> dict[bytes, bytes | None]:
 
 
 def _to_delete(command: Command | None) -> set[str]:
-    """The keys that a command may delete, in hex."""
+    """Return the keys that a command may delete, in hex."""
     steps = (*command.steps, *command.otherwise) if isinstance(command, Transact) else (command,)
     return {step.key.hex() for step in steps if isinstance(step, Delete | DeleteStep)}
 
 
 class _Stretches:
-    """Those that have begun and not ended, each with the last record of its shard."""
+    """The stretches that have begun and not ended, each with the last record of its shard."""
 
     def __init__(self, directory: Path, only: set[int] | None) -> None:
         self._directory, self._only = directory, only
         self._open: dict[int, ShardRecord] = {}
 
     def go_on_from(self, player: Player) -> Iterator[Row]:
-        """A stretch goes on if it has led to this state."""
+        """Continue the stretches that have led to the player's state. End the others, and begin new ones there."""
         for shard, record in enumerate(player.machine.records(player.view, slice(None))):
             if shard in self._open and self._open[shard]._replace(incarnation=0) != record._replace(incarnation=0):
                 yield self._end(shard, "gap")
@@ -158,7 +164,7 @@ class _Stretches:
                 yield from self._begin(player, shard, record, installed=False)
 
     def end_all(self, how: str) -> list[Row]:
-        """End all of them."""
+        """End all open stretches."""
         return [self._end(shard, how) for shard in list(self._open)]
 
     def played(self, player: Player, entry: Entry) -> Iterator[Row]:
@@ -205,7 +211,7 @@ class _Stretches:
     def _rows(
         self, player: Player, shard: int | None, command: Command | None
     ) -> dict[bytes, versioned.StoredRow | None]:
-        """The rows of a command's keys, also those that have expired."""
+        """Return the rows of a command's keys, also those that have expired."""
         if shard is None or shard not in self._open or not isinstance(command, KeyCommand):
             return {}
         scope = scope_of(shard, player.machine.record(player.view, shard))

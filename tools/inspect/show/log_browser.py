@@ -41,8 +41,10 @@ NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shard
 def log_browser(
     traces: Sequence[PeerTrace], configs: Sequence[Configuration], events: Sequence[Event], hidden: Row
 ) -> tuple[Widget | None, dict[int, list[Fork]]]:
-    """The browser, or None if no peer has a log, and the forks of each group.
-    `hidden` are the options of `listing.log` that redact values, if any."""
+    """Return the browser, or None if no peer has a log, and the forks of each group.
+
+    `hidden` are the options of `listing.log` that redact values, if any.
+    """
     logs = {trace.place: trace for trace in traces if trace.head.last.index}
     if not logs:
         return None, {}
@@ -88,7 +90,7 @@ def _encoded(row: Row) -> Row:
 
 
 def _newest(rows: Iterable[Row], chars: int) -> tuple[list[str], Counter[int]]:
-    """The entries as JSON, at most so many characters of each group, and how many entries that is."""
+    """Return the newest entries as JSON, at most `chars` characters for each group, and their number by group."""
     kept: dict[int, deque[tuple[int, str]]] = defaultdict(deque)
     sizes: Counter[int] = Counter()
     for number, row in enumerate(rows):
@@ -102,7 +104,10 @@ def _newest(rows: Iterable[Row], chars: int) -> tuple[list[str], Counter[int]]:
 
 
 def _operations(row: Row) -> Iterator[list[object]]:
-    """[text, author, session, shard, outcome, keys, values]. The outcome is null if it is not known."""
+    """Yield [text, author, session, shard, outcome, keys, values] for each operation.
+
+    The outcome is null if it is not known.
+    """
     if not row.get("operations"):
         yield [row["text"], "", "", None, "", [], None]
     for one in row.get("operations", ()):
@@ -113,13 +118,16 @@ def _operations(row: Row) -> Iterator[list[object]]:
 
 
 def _keys_of_an_old_peer(part: Row) -> list[str]:
-    """A running peer of 0.6.0 answers in the form jsonl."""
+    """Collect an operation's keys from the form jsonl, in which a running peer of 0.6.0 answers."""
     inner = (one for name in ("checks", "steps", "otherwise") for one in part.get(name, ()))
     return [part["key"]] if "key" in part else sorted({key for one in inner for key in _keys_of_an_old_peer(one)})
 
 
 def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
-    """Disks with the same `log` can have the same entries. `members` are [from which index, voters]."""
+    """Describe a disk for the script.
+
+    Disks with the same `log` can have the same entries. `members` are [from which index, voters].
+    """
     head = trace.head
     changes = [
         (head.base.index, head.voters),

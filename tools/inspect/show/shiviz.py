@@ -46,7 +46,7 @@ class HostEvent:
 
 
 def shiviz(groups: Collection[GroupHistory]) -> Iterator[str]:
-    """The lines of the file. Raises `Failure` as `ordered`."""
+    """Yield the lines of the file. Raises `Failure` as `ordered`."""
     yield PARSER
     yield ""
     for node in ordered(graph(groups)):
@@ -55,7 +55,7 @@ def shiviz(groups: Collection[GroupHistory]) -> Iterator[str]:
 
 
 def graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
-    """All events with their edges, by host."""
+    """Return all events with their edges, by host."""
     hosts = {name: _own(trace, group) for group in groups for name, trace in group.traces.items()}
     for group in groups:
         _elections(list(group.traces.values()), hosts)
@@ -74,6 +74,7 @@ def _own(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
 
 
 def _elections(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
+    """Add the edges of a group's elections: from candidate to vote, from vote to leader, and from leader to follower."""
     first: dict[tuple[str, str, int], HostEvent] = {}
     for trace in group:
         for node in hosts[trace.name]:
@@ -97,8 +98,11 @@ def _elections(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) ->
 def _needed_votes(
     leader: HostEvent, trace: PeerTrace, group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]
 ) -> list[HostEvent]:
-    """The votes without which this leader had no majority. A voter may have voted for it too if its journal is
-    missing, or no longer reaches back to the term. Then no other vote was certainly needed."""
+    """Return the votes without which this leader had no majority.
+
+    A voter may have voted for it too if its journal is missing, or no longer reaches back to the term. Then no other vote
+    was certainly needed.
+    """
     voters = _voters_before(leader.term, trace, group)
     votes: list[HostEvent] = []
     unknown = 0
@@ -165,7 +169,7 @@ def _entries(group: GroupHistory, hosts: dict[str, list[HostEvent]]) -> None:
 
 
 def _moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) -> None:
-    """The steps of configuration changes, at the leaders that appended them."""
+    """Add the steps of configuration changes at the leaders that appended them, and the edges between the steps."""
     by_step = _insert_steps(groups, hosts)
     for (step, shard, num), node in by_step.items():
         for earlier in _EARLIER[step]:
@@ -214,8 +218,10 @@ _EARLIER: dict[str, tuple[str, ...]] = {
 
 
 def ordered(nodes: Sequence[HostEvent]) -> list[HostEvent]:
-    """The events in an order that keeps all edges, with their vector clocks. Raises `Failure` if there is none: then
-    the journals and logs contradict each other."""
+    """Return the events in an order that keeps all edges, with their vector clocks.
+
+    Raises `Failure` if there is none: then the journals and logs contradict each other.
+    """
     try:
         found = list(TopologicalSorter({node: node.after for node in nodes}).static_order())
     except CycleError as error:

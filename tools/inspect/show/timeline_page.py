@@ -100,8 +100,11 @@ def page(
     old: Sequence[PeerTrace] = (),
     forks: Mapping[int, Sequence[Fork]] | None = None,
 ) -> Page:
-    """The page, without a verdict. Events without a time are only in the list.
-    `old` are further disks, whose events are among those `found`. `forks` are those of each group."""
+    """Build the page, without a verdict.
+
+    Events without a time are only in the list. `old` are further disks, whose events are among those `found`. `forks` are
+    those of each group.
+    """
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
     begin = min((event.time_ms for event in shown), default=0)
@@ -191,13 +194,13 @@ def _lost_leaders(shown: Sequence[Event]) -> str:
 
 
 def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
-    """Which configuration was in force, and on top of that when shards moved."""
+    """Yield a lane that shows which configuration was in force, and on top of that when shards moved."""
 
     def at(time_ms: int | None) -> float:
         return end if time_ms is None else max(time_ms - begin, 0) / 1000
 
     in_force = [config for config in configs if config.in_force_ms]
-    ends_ms = [successor.in_force_ms for successor in in_force[1:]]
+    ends_ms = [successor.in_force_ms for successor in in_force[1:]]  # the last one has no end
     spans = [
         Span("config", at(config.in_force_ms), at(end_ms), f"{config.num} is in force", str(config.num))
         for config, end_ms in zip(in_force, [*ends_ms, None], strict=False)
@@ -218,7 +221,7 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
 def _peers(
     traces: Sequence[PeerTrace], configs: Sequence[Configuration], shown: Sequence[Event], begin: int, end: float
 ) -> Iterator[Lane]:
-    """A lane for each disk, and for each peer that is known only to the others."""
+    """Yield a lane for each disk, and for each peer that is known only to the others."""
     events: dict[str, list[Event]] = {trace.name: [] for trace in traces}
     for event in shown:
         events.setdefault(event.peer, []).append(event)
@@ -243,7 +246,7 @@ def _without_disk(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bo
 
 
 def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
-    """Each peer that a log of the group names, and whether it is a member at the end of the newest one."""
+    """Return each peer that a log of the group names, and whether it is a member at the end of the newest one."""
     found: dict[str, bool] = {}
     for trace in sorted(group, key=lambda trace: trace.head.last):
         told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, Members))
@@ -253,7 +256,7 @@ def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
 
 
 def _removed_ones(group: Sequence[PeerTrace], members: Mapping[str, bool]) -> set[str]:
-    """Those whose old disk has a lane."""
+    """Return the names of the removed peers whose old disk has a lane."""
     return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head.peer), True)}
 
 
@@ -294,7 +297,7 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
 
 
 def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:
-    """The steps of a test, as its clients told them. Each was told when it was done."""
+    """Draw and list the steps of a test, as its clients told them. Each was told when it was done."""
     spans, before = [], 0.0
     grid = Grid("Steps of the test", ["step", "done after", "what"], 3)
     for number, event in enumerate(steps, 1):
@@ -306,7 +309,7 @@ def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:
 
 
 def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
-    """Each log beside the longest one of its group."""
+    """Draw each log beside the longest one of its group."""
     lanes = []
     for trace in (trace for group in groups.values() for trace in group.traces.values()):
         most = max(one.head.last.index for one in groups[trace.gid].traces.values())
@@ -327,7 +330,7 @@ def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]
 
 
 def _forked(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commitment) -> Iterator[Span]:
-    """A log keeps the colours of its terms if all other sides are tails that never counted."""
+    """Mark the forks in one log. It keeps the colours of its terms if all other sides are tails that never counted."""
     for fork in forks:
         for number, side in enumerate(fork.sides):
             if trace.name in side.names:
@@ -343,7 +346,7 @@ def _side_name(number: int) -> str:
 
 
 def _side_by_side(group: GroupHistory, fork: Fork) -> Grid:
-    """The entries of each side, from a little before the fork."""
+    """Tabulate the entries of each side, from a little before the fork."""
     known = group.commitment()
     heads = [
         f"{_side_name(number)}: {', '.join(side.names)} ({FATES[known.of((side.term, fork.at))]})"
@@ -360,7 +363,7 @@ def _side_by_side(group: GroupHistory, fork: Fork) -> Grid:
 
 
 def _shards(configs: Sequence[Configuration]) -> Lanes:
-    """A lane for each configuration."""
+    """Draw the owners of the shards, in a lane for each configuration."""
     lanes = []
     for config in configs[-CONFIGS_MAX:]:
         spans = []

@@ -14,7 +14,7 @@ TEXT_MIN = 20
 
 
 def timeline_lines(found: Sequence[Event], width: int) -> Iterator[str]:
-    """A heading, a line for the date wherever it changes, and the events."""
+    """Yield a heading, a line for the date wherever it changes, and the events."""
     names = min(max((len(event.peer) for event in found), default=0), NAME_MAX)
     heading = f"time (UTC)   {'peer':<{names}} term  "
     yield f"{heading}event"

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.show.verdict_text import (
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
-    """One for each peer of the verdict's cluster that can be read. The verdict says why another one cannot."""
+    """Read a trace of each peer of the verdict's cluster that can be read. The verdict says why another one cannot."""
     found: dict[tuple[int, int], PeerTrace] = {}
     cluster = verdict.cluster
     for trace in readable_traces(Path(peer.place) for peer in verdict.peers):

@@ -19,7 +19,7 @@ _RESERVATIONS = {
 
 
 def headline(verdict: Verdict) -> str:
-    """The result in one line: the faults, then what has no service, what is unfinished, and what was given up."""
+    """Word the result in one line: the faults, then what has no service, what is unfinished, and what was given up."""
     kinds = {finding.kind for finding in verdict.findings}
     sentences = [_result(verdict, kinds)]
     if any(finding.kind == "unfinished" and finding.severity == "fault" for finding in verdict.findings):
@@ -48,7 +48,7 @@ def _result(verdict: Verdict, kinds: Container[str]) -> str:
 
 
 def heading(verdict: Verdict) -> tuple[str, bool | None]:
-    """The `headline` in a few words, and whether that is bad news. None if it is neither good nor bad."""
+    """Return the `headline` in a few words, and whether that is bad news (None if it is neither good nor bad)."""
     kinds = {found.kind for found in verdict.findings}
     words = {"fine": [], "partial": ["partly checked"], "faulty": ["faulty"]}[verdict.result]
     words += [text for kind, text in _RESERVATIONS.items() if kind in kinds and verdict.result != "faulty"]
@@ -58,7 +58,7 @@ def heading(verdict: Verdict) -> tuple[str, bool | None]:
 
 
 def what_was_seen(verdict: Verdict) -> str:
-    """Which places were read, and which of their entries were not compared."""
+    """Say which places were read, and which of their entries were not compared."""
     read = [peer for peer in verdict.peers if peer.gid is not None]
     # A folder of `shardkv.open` has neither a cluster nor a log.
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
@@ -76,7 +76,7 @@ def what_was_seen(verdict: Verdict) -> str:
 
 
 def cells(peer: SeenPeer, verdict: Verdict) -> tuple[str, ...]:
-    """A row under `COLUMNS`."""
+    """Return a peer's row under `COLUMNS`."""
     state = {None: "not usable", True: "running", False: "stopped"}[peer.running]
     if peer.name in verdict.suspects:
         state += ", suspect"
@@ -85,14 +85,14 @@ def cells(peer: SeenPeer, verdict: Verdict) -> tuple[str, ...]:
 
 
 def title(found: Finding, verdict: Verdict) -> str:
-    """The finding with its place."""
+    """Return the finding with its place."""
     names = {peer.place: peer.name for peer in verdict.peers}
     place = names.get(found.place) or (Path(found.place).name if found.kind == "missing" else found.place)
     return found.text if found.text.startswith(found.place) or found.place == TOGETHER else f"{place}: {found.text}"
 
 
 def details(found: Finding) -> Iterator[tuple[str, str]]:
-    """What else there is to say: a word, and a text."""
+    """Yield a finding's evidence, cause and advice, each as (label, text)."""
     yield from (("evidence", text) for text in found.evidence)
     if found.cause:
         yield "likely cause", found.cause
@@ -108,7 +108,7 @@ def _crashes(counts: dict[str, int]) -> str:
 
 
 def lines(verdict: Verdict) -> Iterator[str]:
-    """All of it, for a terminal."""
+    """Yield the whole verdict, for a terminal."""
     yield headline(verdict)
     needs_space = True
     for finding in verdict.findings:

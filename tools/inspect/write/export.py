@@ -65,7 +65,7 @@ _STAMP_TYPES = (str, bytes, int, int, int, str, int, int)
 
 
 class ExportWriter(FrameWriter):
-    """Writes an export to a stream. Call `begin` for each table, `row` for each record, and `end` at the end."""
+    """A writer of an export to a stream. Call `begin` for each table, `row` for each record, and `end` at the end."""
 
     def __init__(self, stream: IO[bytes], stamps: list[Stamp]) -> None:
         super().__init__(stream, MAGIC)
@@ -75,14 +75,14 @@ class ExportWriter(FrameWriter):
         self._frame(b"H", dumps([version, [_pack(stamp) for stamp in stamps]]))
 
     def begin(self, kind: str, table: str) -> None:
-        """The next table."""
+        """Begin the next table."""
         self._finish()
         self._here = 0
         self._tables += 1
         self._frame(b"T", dumps([kind, table]))
 
     def row(self, key: bytes, payload: bytes) -> None:
-        """The next record of the table, in key order."""
+        """Write the next record of the table, in key order."""
         assert self._here is not None, "a record before the first table"
         self._here += 1
         self._frame(b"R", len(key).to_bytes(2, "big") + key + payload)
@@ -101,8 +101,11 @@ class ExportWriter(FrameWriter):
 
 
 class ExportReader(FrameReader):
-    """Reads an export from a stream. `stamps` are known at once, and `tables` ([kind, name] each) after `records` has
-    ended. Keep nothing of an export before that: `records` raises `BadFile` at the first thing that is wrong."""
+    """A reader of an export from a stream.
+
+    `stamps` are known at once, and `tables` ([kind, name] each) after `records` has ended. Keep nothing of an export before
+    that: `records` raises `BadFile` at the first thing that is wrong.
+    """
 
     def __init__(self, stream: IO[bytes], name: str) -> None:
         super().__init__(stream, name, MAGIC, "an export")
@@ -122,7 +125,7 @@ class ExportReader(FrameReader):
             raise self._bad(f"has the environments {kinds!r:.60}, which no peer has", len(MAGIC))
 
     def records(self) -> Iterator[tuple[str, str, bytes, bytes]]:
-        """(kind of the environment, table, key, payload) of each record, in the order of the file."""
+        """Yield (kind of the environment, table, key, payload) of each record, in the order of the file."""
         in_table: int | None = None  # the number of records so far; None between tables
         records = 0
         last_key = b""
@@ -198,9 +201,12 @@ Record = tuple[str, bytes, bytes]
 def new_directory(
     path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None, like: Path | None = None
 ) -> Iterator[Path]:
-    """A directory to fill. Without an error it is then verified, synced, and renamed to `path`; after an error
-    nothing is left. Raises `CannotOpen` if `path` exists, or what was written is not fine. `admit` gets the
-    verified directory before it has its name, and may refuse it. For `like`, see `inheriting_owner`."""
+    """Yield a directory to fill.
+
+    Without an error it is then verified, synced, and renamed to `path`; after an error nothing is left. Raises `CannotOpen`
+    if `path` exists, or what was written is not fine. `admit` gets the verified directory before it has its name, and may
+    refuse it. For `like`, see `inheriting_owner`.
+    """
     must_be_new(path)
     try:
         make_directory(path.parent)
@@ -230,7 +236,7 @@ def new_directory(
 
 
 def must_be_new(path: Path) -> None:
-    """Raises `CannotOpen` if something has this name."""
+    """Raise `CannotOpen` if something has this name."""
     if path.exists() or path.is_symlink():
         raise CannotOpen(f"{path} exists already: nothing is overwritten")
 
@@ -351,7 +357,7 @@ def import_peer(
 
 
 def is_export(file: Path) -> bool:
-    """Whether this is a file that begins like an export."""
+    """Return whether this is a file that begins like an export."""
     return begins_with(file, MAGIC)
 
 
@@ -362,8 +368,11 @@ def count_records(file: Path) -> int:
 
 
 def _is_old_export(file: Path) -> bool:
-    """Whether the first release wrote it. The first record of a shard says so. A peer without one has no keys, so the
-    end of its export is near, where all tables are known."""
+    """Return whether the first release wrote an export.
+
+    The first record of a shard says so. A peer without one has no keys, so the end of its export is near, where all tables
+    are known.
+    """
     with _opened(file) as stream:
         reader = ExportReader(stream, str(file))
         stamp = reader.stamps[-1]
@@ -440,7 +449,10 @@ def restore_peer(file: Path, directory: Path) -> Row:
         _must_be_stopped(folder, manifest)
 
     def admit(made: Path) -> None:
-        """The manifest comes first: after a crash, no peer may be there that `up` would start without its floor."""
+        """Write the manifest before the peer gets its name.
+
+        After a crash, no peer may be there that `up` would start without its floor.
+        """
         with open_peer(made) as peer, peer.view() as view:
             new = _with_peer(manifest, folder, peer, view)
         write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
@@ -468,7 +480,10 @@ def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
 
 
 def _must_be_stopped(folder: Path, manifest: Manifest) -> None:
-    """Running controllers would lead clients to the new peer before it has its floor."""
+    """Raise `CannotOpen` if a peer of the cluster runs.
+
+    Running controllers would lead clients to the new peer before it has its floor.
+    """
     for name in manifest.names():
         if has_owner(folder / name / "state"):
             raise CannotOpen(
@@ -477,8 +492,10 @@ def _must_be_stopped(folder: Path, manifest: Manifest) -> None:
 
 
 def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:
-    """The manifest of a cluster that waits for its floor. Raises `CannotOpen` unless the new peer in `made` fits the
-    others in its folder."""
+    """Return the manifest of a cluster that waits for its floor.
+
+    Raises `CannotOpen` unless the new peer in `made` fits the others in its folder.
+    """
     peers = {gid: [made.parent / name for name in manifest.names(gid)] for gid in manifest.groups}
     there = {gid: [path for path in paths if (path / "state").is_dir()] for gid, paths in peers.items()}
     there[stamp.gid].append(made)
@@ -495,7 +512,7 @@ def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifes
 
 
 def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> Manifest:
-    """The manifest with the group of this peer, as the peer knows it."""
+    """Return the manifest with the group of this peer, as the peer knows it."""
     from shardkv.tools.cluster.processes import free_ports  # which loads Trio
 
     gid, number = peer.stamp.gid, peer.stamp.peer
@@ -522,7 +539,7 @@ def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> 
 
 
 def _membership(view: View, stamp: Stamp) -> Membership:
-    """The latest membership that the peer knows."""
+    """Return the latest membership that the peer knows."""
     if view.log is None:
         return Membership((Member(stamp.peer, stamp.incarnation),))
     base, membership = read_base(view.log)

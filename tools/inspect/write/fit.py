@@ -26,8 +26,11 @@ Groups = Mapping[int, Mapping[int, Shard]]
 
 
 class Fit(NamedTuple):
-    """`why` is "" if the peers fit together. `num` is the last change that the controllers know of, and `shards` how many
-    there are; 0 if they do not say."""
+    """The result of comparing imported peers.
+
+    `why` is "" if the peers fit together. `num` is the last change that the controllers know of, and `shards` how many
+    there are; 0 if they do not say.
+    """
 
     why: str
     num: int
@@ -61,7 +64,10 @@ def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
 
 
 def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
-    """The peer with the newest log, and the one with the oldest that can be elected. None if there is no such peer."""
+    """Return the peer with the newest log, and the one with the oldest that can be elected.
+
+    Each is None if there is no such peer.
+    """
     peers = [_Peer(directory, Facts.from_row(survey(directory))) for directory in directories]
     peers.sort(key=lambda peer: ZERO if peer.facts.shape is None else peer.facts.shape.last)
     shape = peers[-1].facts.shape if peers else None

@@ -159,7 +159,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
 
 
 def _unclear_commit(path: Path) -> list[str]:
-    """Why the meta pages of an environment do not say which commit is the last one. Empty if they do."""
+    """Return why the meta pages of an environment do not say which commit is the last one. The list is empty if they do."""
     try:
         read_file_sizes(path)
         check_meta_pages(path)
@@ -169,7 +169,7 @@ def _unclear_commit(path: Path) -> list[str]:
 
 
 def _stamp_of(copy: Path, path: Path) -> Stamp | None:
-    """The stamp of the environment at `path`, read from its copy. None if it is damaged. Raises `TooNew`."""
+    """Return the stamp of the environment at `path`, read from its copy, or None if it is damaged. Raises `TooNew`."""
     try:
         with closing(LmdbEngine.open_readonly(copy, ("meta",))) as probe, probe.read() as txn:
             return read_stamp(txn, str(path))
@@ -180,7 +180,7 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
 
 
 def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, Half]:
-    """Both environments, opened as copies that are as long as their meta pages say."""
+    """Open both environments as copies that are as long as their meta pages say."""
     with inheriting_owner(*reversed(beside.parents), beside):
         beside.mkdir(0o700, parents=True, exist_ok=True)
     engines: dict[str, LmdbEngine] = {}
@@ -227,6 +227,7 @@ def _or_none(read: Callable[[], T]) -> T | None:
 
 
 def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
+    """Read all that is left, and note the damage in `halves`. Raise `CannotOpen` if term and vote are unknown."""
     log, state = halves["log"], halves["state"]
     with log.engine.read() as txn, state.engine.read() as meta:
         try:
@@ -277,6 +278,7 @@ def _walk(half: Half, table: str, survey: Survey) -> None:
 
 
 def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
+    """Add the next record of the log to the survey. Return what is wrong with it, or ""."""
     index = int.from_bytes(key, "big")
     survey.last = index
     survey.last_id = None
@@ -306,7 +308,7 @@ def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
 
 
 def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterator[RepairPlan]:
-    """The ways to try. The first one keeps the most."""
+    """Yield the plans to try, beginning with the one that keeps the most."""
     hard = survey.hard
     base = survey.base
     if not losses and base is not None:
@@ -422,7 +424,10 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -
 
 
 def _kept_state(half: Half) -> Iterator[Record]:
-    """The table meta and the slot in use. The other slot has at most a part of a snapshot, which is sent again."""
+    """Yield the records of the table meta and the slot in use.
+
+    The other slot has at most a part of a snapshot, which is sent again.
+    """
     with half.engine.read() as txn:
         slot = read_slot(txn)
     for table in half.engine.tables:
