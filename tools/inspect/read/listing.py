@@ -408,21 +408,18 @@ class _Writer:
             for operation_row, operation in zip(row["operations"], decoded(entry), strict=True):
                 operation_row["keys"] = [_key_name(key) for key in keys_in(operation.command)]
         if self._wanted.of_operations and "operations" in row:
-            pairs = zip(row["operations"], decoded(entry), strict=True)
-            fitting = [
-                (operation_row, operation)
-                for operation_row, operation in pairs
-                if self._wanted.fits(operation, self._style)
-            ]
-            # A line may be cut, so the words of a transaction begin with the wanted keys.
-            for operation_row, operation in fitting:
-                operation_row["text"] = (
-                    self._narrator.for_keys(operation.command, self._wanted.wants) or operation_row["text"]
-                )
+            wanted = self._wanted
+            fitting = []
+            for operation_row, operation in zip(row["operations"], decoded(entry), strict=True):
+                if not wanted.fits(operation, self._style):
+                    continue
+                fitting.append(operation_row)
+                command = operation.command
+                # A line may be cut, so the words of a transaction begin with the wanted keys.
+                if text := self._narrator.for_keys(command, wanted.wants):
+                    operation_row["text"] = text
                 if outcomes is not None:
-                    operation_row["outcome"] = outcome_for_keys(
-                        operation.command, operation_row["outcome"], self._wanted.wants
-                    )
+                    operation_row["outcome"] = outcome_for_keys(command, operation_row["outcome"], wanted.wants)
             if self._style.brief:  # the full JSON keeps all operations of a matching entry
-                row["operations"] = [operation_row for operation_row, _ in fitting]
+                row["operations"] = fitting
         return self._table.lines(row) if self._form == "table" else self._encode({"peer": self._peer, **row})
