@@ -1,25 +1,26 @@
-"""Whether the right disks are there: each member once, in its own directory, and of this cluster."""
+"""The check that the right disks are there: each member once, in its own directory, and of this cluster."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.raftlog.types import NEAR
 from shardkv.tools.cluster.remote.unfinished import gid_in
-from shardkv.tools.inspect.ask.scope import ClusterFolder, Scope, replace_command
+from shardkv.tools.inspect.ask.scope import ClusterFolder, Scope
 from shardkv.tools.inspect.facts import Disk, Owner
-from shardkv.tools.inspect.judge.cross_check import Group, fork_between, replacing
-from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, listed
+from shardkv.tools.inspect.judge import member_text
+from shardkv.tools.inspect.judge.cross_check import fork_between
+from shardkv.tools.inspect.judge.findings import Finding
+from shardkv.tools.inspect.judge.group import Group, Log
 from shardkv.tools.inspect.judge.shard_check import InForce
-from shardkv.tools.inspect.words import counted
 
 Owned = Sequence[tuple[Disk, Owner]]
-BY_HAND = "directories were moved or copied by hand, or the wrong disk is mounted"
 
 
 class Old(NamedTuple):
@@ -33,8 +34,10 @@ class Old(NamedTuple):
 
 @dataclass
 class Members:
-    """The disks sorted into the groups of one cluster, and what is wrong with the others. By group, `twins` are the second
-    copies of members' disks, and `forks` has what one of those shows."""
+    """The disks sorted into the groups of one cluster, and what is wrong with the others.
+
+    `twins` and `forks` are by group. `forks` has the first fork that a twin shows.
+    """
 
     cluster: str | None = None
     groups: dict[int, Group] = field(default_factory=dict)
@@ -45,107 +48,108 @@ class Members:
 
 
 def sort_out(disks: Sequence[Disk], scope: Scope) -> Members:
-    """The cluster is that of `cluster.toml`, or else that of most disks."""
+    """Sort disks into members, twins and old disks, and report foreign, copied, misplaced and replaced ones."""
     owned = [(disk, disk.owner) for disk in disks if disk.owner is not None and disk.place not in scope.aside]
-    counts = Counter(owner.cluster for _, owner in owned)
-    named = next((folder.cluster for folder in scope.folders if folder.cluster), None)
-    members = Members(named if named in counts else max(counts, key=counts.__getitem__, default=named))
-    members.findings += _clusters(owned, members.cluster, named)
-    owned = [(disk, owner) for disk, owner in owned if owner.cluster == members.cluster]
+    in_manifest = next((folder.cluster for folder in scope.folders if folder.cluster), None)
+    members = Members(_main_cluster(owned, in_manifest))
+    members.findings += _foreign(owned, members.cluster, in_manifest)
+
+    ours = [(disk, owner) for disk, owner in owned if owner.cluster == members.cluster]
     aside = [disk for disk in disks if disk.place in scope.aside]
-    ours = [*owned, *((disk, disk.owner) for disk in aside if disk.owner and disk.owner.cluster == members.cluster)]
-    old = {disk.place: Old(disk, "aside") for disk in aside}
-    renewed = {one.disk.place: one for one in _renewed(ours)}
-    refused = dict(_replaced(ours, scope.folders, renewed))
-    old |= {disk.place: Old(disk, "replaced") for disk, _ in ours if disk.place in refused}
-    old |= {one.disk.place: one for one in _removed([one for one in ours if one[0].place not in renewed])} | renewed
-    in_use = [(disk, owner) for disk, owner in owned if disk.place not in old]
-    _choose(members, in_use)
-    members.findings += [*_copies(owned, members.forks), *_misplaced(owned, scope.lost)]
-    for disk, owner in owned:
-        if disk.place in refused and old[disk.place].why != "removed" and _is_in_the_way(disk, owner, in_use, scope):
-            members.findings.append(refused[disk.place])
+    old, refusals = _find_old(ours, aside, members.cluster, scope.folders)
+    in_use = [(disk, owner) for disk, owner in ours if disk.place not in old]
+    _form_groups(members, in_use)
+    members.findings += _copies(ours, members.forks)
+    members.findings += _misplaced(ours, scope.lost)
+
+    for disk, owner in ours:
+        # A replaced disk is a fault only if its peer is still a member, and would start on it.
+        needs_newer_disk = disk.place in refusals and old[disk.place].why != "removed"
+        if needs_newer_disk and _is_in_the_way(disk, owner, in_use, scope):
+            members.findings.append(refusals[disk.place])
         elif disk.place in old:
             members.old.append(old[disk.place])
     members.old += [old[disk.place] for disk in aside]
     return members
 
 
-def _choose(members: Members, in_use: Owned) -> None:
-    """One disk stands for each peer. The other copies are compared with all disks of the group."""
+def _main_cluster(owned: Owned, in_manifest: str | None) -> str | None:
+    """Choose the cluster to judge: that of `cluster.toml` if a disk belongs to it, or else that of most disks."""
+    counts = Counter(owner.cluster for _, owner in owned)
+    if in_manifest in counts:
+        return in_manifest
+    return max(counts, key=counts.__getitem__, default=in_manifest)
+
+
+def _form_groups(members: Members, in_use: Owned) -> None:
+    """Choose one disk for each peer, and fill in `groups`, `twins` and `forks`."""
     chosen: dict[tuple[int, int], Disk] = {}
-    for disk, owner in sorted(in_use, key=lambda one: (one[1].incarnation, one[0].label == one[1].name, _end(one[0]))):
-        chosen[owner.gid, owner.peer] = disk
+    for disk, owner in sorted(in_use, key=lambda pair: _rank(*pair)):
+        chosen[owner.gid, owner.peer] = disk  # the highest rank comes last, and stays
     for gid in sorted({gid for gid, _ in chosen}):
         members.groups[gid] = Group(gid, [chosen[key] for key in sorted(chosen) if key[0] == gid])
     for disk, owner in in_use:
-        if (member := chosen[owner.gid, owner.peer]) is not disk and member.owner == owner:
+        member = chosen[owner.gid, owner.peer]
+        is_twin = member is not disk and member.owner == owner
+        if is_twin:
             members.twins.setdefault(owner.gid, []).append(disk)
-            forks = (fork_between(disk, other) for other, its in in_use if its.gid == owner.gid and other is not disk)
-            if owner.gid not in members.forks and (fork := next(filter(None, forks), None)):
+            # `cross_check` sees only the chosen disks, and would miss a fork that only a twin shows.
+            if owner.gid not in members.forks and (fork := _fork_of_twin(disk, owner.gid, in_use)):
                 members.forks[owner.gid] = fork
 
 
-def _is_in_the_way(old: Disk, owner: Owner, in_use: Owned, scope: Scope) -> bool:
-    """Whether the peer would start on this old disk. One that has moved to another machine leaves such a disk behind."""
-    newer = [disk for disk, its in in_use if its.name == owner.name]
-    if old.place.name != owner.name or not newer:
-        return not newer
-    is_home = any(folder.local and folder.path == old.place.parent for folder in scope.folders)
-    return is_home or all(disk.place.parent == old.place.parent for disk in newer)
+def _rank(disk: Disk, owner: Owner) -> tuple[int, bool, tuple[int, int]]:
+    """Rank a disk among those of its peer: by incarnation, then by having the peer's name, then by its log."""
+    log_end = disk.facts.shape.last if disk.facts and disk.facts.shape else (0, 0)
+    return owner.incarnation, disk.label == owner.name, log_end
 
 
-def _end(disk: Disk) -> tuple[int, int]:
-    return disk.facts.shape.last if disk.facts and disk.facts.shape else (0, 0)
+def _fork_of_twin(twin: Disk, gid: int, in_use: Owned) -> Finding | None:
+    for other, owner in in_use:
+        if owner.gid == gid and other is not twin and (fork := fork_between(twin, other)):
+            return fork
+    return None
 
 
-def _clusters(owned: Owned, main: str | None, named: str | None) -> Iterator[Finding]:
-    places: dict[str, list[Disk]] = {}
+# --- disks in the wrong place -----------------------------------------------------------------------------------------
+
+
+def _foreign(owned: Owned, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
+    """Report disks of several clusters, or of another cluster than `cluster.toml` names."""
+    by_cluster: dict[str, list[Disk]] = {}
     for disk, owner in owned:
-        places.setdefault(owner.cluster, []).append(disk)
-    if len(places) > 1:
-        found = "; ".join(
-            f"{', '.join(str(d.place) for d in some)} of cluster {one[:8]}" for one, some in sorted(places.items())
-        )
-        sure = named == main or sum(len(some) == len(places[main or ""]) for some in places.values()) == 1
-        suspects = tuple(disk.label for disk, owner in owned if owner.cluster != main or not sure)
-        advice = (
-            f"Move {listed(suspects)} elsewhere, and put the cluster's own directories back: no other can start here."
-        )
-        text = f"peers of {len(places)} clusters are mixed: {found}"
-        yield Finding("fault", "foreign", TOGETHER, text, suspects, (), BY_HAND, advice)
-    elif places and named not in (None, main):
-        text = f"{MANIFEST_FILE} is of cluster {named!s:.8}, but the peers are of cluster {main!s:.8}"
-        suspects = tuple(disk.label for disk, _ in owned)
-        yield Finding(
-            "fault", "foreign", TOGETHER, text, suspects, (), BY_HAND, "Put settings and data of one cluster together."
-        )
+        by_cluster.setdefault(owner.cluster, []).append(disk)
+    if len(by_cluster) > 1:
+        sizes = [len(disks) for disks in by_cluster.values()]
+        # In a tie that `cluster.toml` does not break, any of the disks may be the foreign ones.
+        is_tie = in_manifest != main and sizes.count(max(sizes)) > 1
+        suspects = tuple(disk.label for disk, owner in owned if owner.cluster != main or is_tie)
+        yield member_text.mixed_clusters(by_cluster, suspects)
+    elif by_cluster and in_manifest not in (None, main):
+        yield member_text.foreign_manifest(in_manifest, main, tuple(disk.label for disk, _ in owned))
 
 
 def _copies(owned: Owned, forked: Container[int]) -> Iterator[Finding]:
-    first: dict[Owner, Disk] = {}
-    for disk, owner in sorted(owned, key=lambda one: one[0].label != one[1].name):
-        original = first.setdefault(owner, disk)
+    """Report each further copy of a disk. The one that has its peer's name counts as the original."""
+    originals: dict[Owner, Disk] = {}
+    for disk, owner in sorted(owned, key=lambda pair: pair[0].label != pair[1].name):
+        original = originals.setdefault(owner, disk)
         if original is not disk:
-            a, b = sorted((original.place, disk.place))
-            text = f"{a} and {b} are copies of one disk, of peer {owner.peer} of group {owner.gid}"
-            text += ": one of them replaces another peer's" if split_name(disk.label) else ""
-            suspects = (disk.label,) if original.label == owner.name else (original.label, disk.label)
-            advice = f"Never run both: the peer would vote twice. Move {listed(suspects, 'or')} elsewhere."
-            for old, new in ((original, disk), (disk, original)):
-                if owner.gid in forked:
-                    advice = (
-                        "Never run both: the peer would vote twice. Keep both: their group has two histories, and "
-                        "`shardkv inspect lost DIR` lists the writes that the cluster's side lacks."
-                    )
-                elif _is_newer(new, old) and new.label in suspects:
-                    suspects = (old.label,) if len(suspects) > 1 else (old.label, new.label)
-                    advice = f"Never run both: the peer would vote twice. {new.label} is the newer one. "
-                    if new.place.name == owner.name:  # it may be where it belongs
-                        advice += f"Run only that one, and keep {old.label} out of the cluster's directory."
-                    else:
-                        advice += f"Move {old.label} elsewhere, and {new.label} to {old.place.with_name(owner.name)}."
-            yield Finding("fault", "copy", TOGETHER, text, suspects, (), BY_HAND, advice)
+            suspects, advice = _choose_between_copies(original, disk, owner, is_forked=owner.gid in forked)
+            yield member_text.copies(original, disk, owner, suspects, advice)
+
+
+def _choose_between_copies(original: Disk, copy: Disk, owner: Owner, *, is_forked: bool) -> tuple[tuple[str, ...], str]:
+    """Decide which of two copies has to move. Return the suspects and the advice."""
+    original_is_home = original.label == owner.name
+    suspects = (copy.label,) if original_is_home else (original.label, copy.label)
+    if is_forked:  # even the older copy may have writes that the newer one lacks
+        return suspects, member_text.KEEP_BOTH
+    for old, new in ((original, copy), (copy, original)):
+        if _is_newer(new, old) and new.label in suspects:  # moving the suspects away would give up the newer copy
+            to_move = (old.label, new.label) if original_is_home else (old.label,)
+            return to_move, member_text.keep_newer(old, new, owner)
+    return suspects, member_text.move_either(suspects)
 
 
 def _is_newer(one: Disk, other: Disk) -> bool:
@@ -154,169 +158,212 @@ def _is_newer(one: Disk, other: Disk) -> bool:
 
 
 def _misplaced(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
-    """A copy may have any name, unless the peer looks for its directory in vain."""
+    """Report the disks that have to move to their peers' directories."""
     at_home = {owner for disk, owner in owned if disk.place.name == owner.name}
     for disk, owner in owned:
         home = disk.place.parent / owner.name
-        if (split_name(disk.place.name) or home in lost) and disk.place.name != owner.name and owner not in at_home:
-            advice = f"If it is that peer's newest directory, move it to {home}. Inspect again before you start it."
-            text = f"it has the disk of {owner.name}"
-            yield Finding("fault", "misplaced", str(disk.place), text, (disk.label,), (), BY_HAND, advice)
+        # A copy may have any name but another peer's, unless its own peer looks for its directory in vain.
+        if (split_name(disk.place.name) or home in lost) and owner not in at_home:
+            yield member_text.misplaced(disk, owner, home)
 
 
-def _replaced(
-    owned: Owned, folders: Sequence[ClusterFolder], renewed: Container[Path]
-) -> Iterator[tuple[Path, Finding]]:
-    """Disks that their group has given up. Those from before a renewal know nothing of the present controllers."""
-    newest: dict[str, tuple[int, str]] = {}
-    told = [(name, number, MANIFEST_FILE) for folder in folders for name, number in folder.incarnations.items()]
+# --- old disks --------------------------------------------------------------------------------------------------------
+
+
+def _find_old(
+    ours: Owned, aside: Sequence[Disk], cluster: str | None, folders: Sequence[ClusterFolder]
+) -> tuple[dict[Path, Old], dict[Path, Finding]]:
+    """Return the old disks, and for each replaced one the fault to report if it is in the way."""
+    owned = [*ours, *((disk, disk.owner) for disk in aside if disk.owner and disk.owner.cluster == cluster)]
+    renewed = {old.disk.place: old for old in _renewed(owned)}
+    # Disks from before a renewal know nothing of the present controllers, so their memberships are ignored.
+    since_renewal = [(disk, owner) for disk, owner in owned if disk.place not in renewed]
+    refusals = dict(_replaced(owned, _newest_incarnations(since_renewal, folders, cluster)))
+
+    # Of several reasons for one disk, the last one stays.
+    reasons = [Old(disk, "aside") for disk in aside]
+    reasons += [Old(disk, "replaced") for disk, _ in owned if disk.place in refusals]
+    reasons += _removed(since_renewal)
+    reasons += renewed.values()
+    return {old.disk.place: old for old in reasons}, refusals
+
+
+def _newest_incarnations(
+    owned: Owned, folders: Sequence[ClusterFolder], cluster: str | None
+) -> dict[str, tuple[int, str]]:
+    """Return the greatest known incarnation for each peer's name, with the source that says so."""
+    claims: list[tuple[str, int, str]] = []
+    if all(
+        folder.cluster == cluster for folder in folders
+    ):  # another cluster's file has the same names for other peers
+        for folder in folders:
+            claims += [(name, number, MANIFEST_FILE) for name, number in folder.incarnations.items()]
     for disk, owner in owned:
-        members = disk.facts.members if disk.facts and disk.place not in renewed else ()
-        told += [(peer_name(owner.gid, peer), number, f"the log of {disk.label}") for peer, number in members]
-    named = {folder.cluster for folder in folders}
-    for name, number, who in told:
-        if who != MANIFEST_FILE or named == {owned[0][1].cluster if owned else None}:
-            newest[name] = max((number, who), newest.get(name, (0, "")))
+        voters = disk.facts.members if disk.facts else ()
+        claims += [(peer_name(owner.gid, peer), number, f"the log of {disk.label}") for peer, number in voters]
+    newest: dict[str, tuple[int, str]] = {}
+    for name, number, source in claims:
+        newest[name] = max((number, source), newest.get(name, (0, "")))
+    return newest
+
+
+def _replaced(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
+    """Yield the place and the fault of each undamaged disk whose peer has a greater incarnation by now."""
     for disk, owner in owned:
         own = disk.facts.shape.incarnation if disk.facts and disk.facts.shape else owner.incarnation
-        number, who = newest.get(owner.name, (0, ""))
+        number, source = newest.get(owner.name, (0, ""))
         if number > own and not disk.damage:
-            text = f"it is a disk of {owner.name} that was replaced"
-            evidence = (f"it has incarnation {own}, and {who} says {number}",)
-            cause = "the old directory was put back, or `shardkv peer replace` was interrupted"
-            advice = (
-                f"Its group refuses it. Move it elsewhere and put the newer directory back, or run {replacing(disk)}."
-            )
-            if number - own >= NEAR and not owner.gid:
-                cause = "`shardkv ctrl renew` has made new controllers since"
-                advice = "Move it elsewhere. Put the new controller's directory there, or make it with `shardkv serve --new`."
-            yield (
-                disk.place,
-                Finding("fault", "replaced", str(disk.place), text, (disk.label,), evidence, cause, advice),
-            )
+            by_renewal = number - own >= NEAR and owner.gid == 0  # a replacement's incarnation would be near
+            yield disk.place, member_text.replaced(disk, owner, own, number, source, by_renewal=by_renewal)
 
 
 def _removed(owned: Owned) -> Iterator[Old]:
+    """Yield the disks of the peers whose removal some disk of their group has committed."""
     for disk, owner in owned:
-        group = (other for other, its in owned if its.gid == owner.gid and other.facts)
-        if witness := next((other for other in group if other.facts and other.facts.has_removed(owner.peer)), None):
-            yield Old(disk, "removed", witness.label)
+        for witness, its_owner in owned:
+            if its_owner.gid == owner.gid and witness.facts and witness.facts.has_removed(owner.peer):
+                yield Old(disk, "removed", witness.label)
+                break
 
 
 def _renewed(owned: Owned) -> Iterator[Old]:
-    """New controllers have the names of the old ones, and incarnations far above those of the last members. One that
-    was removed earlier may have had a greater one. Their logs have nothing in common."""
-    known = [
-        (disk, owner.incarnation, [number for _, number in disk.facts.members] if disk.facts else [])
-        for disk, owner in owned
-        if not owner.gid
-    ]
-    present = max((members for _, _, members in known if members), key=min, default=[0])
-    for disk, own, members in known:
-        related = any(abs(one - other) < NEAR for one in (own, *members) for other in present)
-        if not related and min([own, *members]) < min(present):
+    """Yield the disks of controllers from before the last renewal.
+
+    New controllers have the names of the old ones, and incarnations far above those of the last members. Their logs have
+    nothing in common.
+    """
+    controllers = [(disk, owner) for disk, owner in owned if owner.gid == 0]
+    memberships = [_voter_incarnations(disk) for disk, _ in controllers]
+    present = max(filter(None, memberships), key=min, default=[0])
+    for (disk, owner), voters in zip(controllers, memberships, strict=True):
+        # Its own incarnation is not enough: a controller that was removed earlier may have a greater one than the new ones.
+        incarnations = [owner.incarnation, *voters]
+        is_related = any(abs(ours - theirs) < NEAR for ours, theirs in product(incarnations, present))
+        if not is_related and min(incarnations) < min(present):
             yield Old(disk, "renewal")
 
 
-# --- members that are not there --------------------------------------------------------------------------------------
+def _voter_incarnations(disk: Disk) -> list[int]:
+    return [number for _, number in disk.facts.members] if disk.facts else []
+
+
+def _is_in_the_way(old: Disk, owner: Owner, in_use: Owned, scope: Scope) -> bool:
+    """Tell whether the peer would start on this old disk.
+
+    A peer that has moved to another machine leaves behind a disk with its name, which is not in the way.
+    """
+    newer = [disk for disk, its in in_use if its.name == owner.name]
+    if old.place.name != owner.name or not newer:
+        return not newer
+    is_home = any(folder.local and folder.path == old.place.parent for folder in scope.folders)
+    return is_home or all(disk.place.parent == old.place.parent for disk in newer)
+
+
+# --- members that are not there ---------------------------------------------------------------------------------------
 
 
 def absent(
     disks: Sequence[Disk], scope: Scope, groups: Mapping[int, Group], known: InForce | None
 ) -> Iterator[Finding]:
-    """A member is lost if it belongs in a directory that was given. Otherwise it was only not seen."""
+    """Report the members without a disk: as lost if they belong in a directory that was given, otherwise as not seen."""
     retired = known.stage.retired if known else frozenset()
+    configured = known.stage.groups if known else {}
+    sizes = _group_sizes(groups, configured, retired)
+    present = _names_at_hand(disks, groups)
+    missing: list[str] = []
+    for gid, size in sorted(sizes.items()):
+        missing += [name for name in _expected_names(gid, size, groups, scope) if name not in present]
+
+    lost = _lost_directories(scope, groups, present, missing, retired)
+    unseen = [name for name in missing if name not in lost.values()]
+    if (whole := next((folder for folder in scope.folders if folder.whole), None)) is not None:
+        # All peers belong in this folder, so none can be elsewhere. A group that `cluster.toml` calls removed is needed
+        # only while the configuration still has it.
+        needed = sizes.keys() - (whole.removed - configured.keys())
+        lost |= {whole.path / name: name for name in unseen if gid_in(name) in needed}
+        unseen = []
+    for path, name in sorted(lost.items()):
+        yield member_text.lost(path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0))
+
+    # Every cluster has controllers, even if nothing at hand names them. A folder or a kvsrv has no groups.
+    lacks_controllers = bool(groups) and 0 not in groups
+    controllers_unseen = lacks_controllers and not any(gid_in(name) == 0 for name in (*present, *lost.values()))
+    if unseen or controllers_unseen:
+        yield member_text.not_seen(unseen, controllers=controllers_unseen)
+
+
+def _group_sizes(groups: Mapping[int, Group], configured: Mapping[int, int], retired: Container[int]) -> dict[int, int]:
+    """Return how many voters each group in use has: by its own disks, or else by the configuration."""
     sizes = {gid: group.size for gid, group in groups.items()}
-    for gid, size in () if known is None else known.stage.groups.items():
+    for gid, size in configured.items():
         sizes[gid] = sizes.get(gid) or size
-    sizes = {gid: size for gid, size in sizes.items() if gid not in retired}
-    there = {disk.label for disk in disks} | {
-        disk.owner.name for group in groups.values() for disk in group.disks if disk.owner
-    }
-    there |= {disk.place.name for disk in disks}
-    named = [name for folder in scope.folders for name in folder.incarnations]
-    wanted = [
-        name
-        for gid, size in sorted(sizes.items())
-        for name in [peer_name(gid, peer) for peer in sorted(groups[gid].needed if gid in groups else ())]
-        or [name for name in named if gid_in(name) == gid]
-        or [name for name, _ in scope.expected.values() if gid_in(name) == gid]
-        or [peer_name(gid, peer) for peer in range(size)]  # as it was when it joined: nothing here knows better
-    ]
-    missing = [name for name in wanted if name not in there]
+    return {gid: size for gid, size in sizes.items() if gid not in retired}
+
+
+def _names_at_hand(disks: Sequence[Disk], groups: Mapping[int, Group]) -> set[str]:
+    """Return the names of directories and of owners: an unreadable disk has no owner, and a copy may have any name."""
+    names = {disk.label for disk in disks} | {disk.place.name for disk in disks}
+    for group in groups.values():
+        names |= {disk.owner.name for disk in group.disks if disk.owner}
+    return names
+
+
+def _expected_names(gid: int, size: int, groups: Mapping[int, Group], scope: Scope) -> list[str]:
+    """Name the voters of a group, from the best source that knows any."""
+    if gid in groups and groups[gid].needed:
+        return [peer_name(gid, peer) for peer in sorted(groups[gid].needed)]
+    if in_manifests := [name for folder in scope.folders for name in folder.incarnations if gid_in(name) == gid]:
+        return in_manifests
+    if in_settings := [name for name, _ in scope.expected.values() if gid_in(name) == gid]:
+        return in_settings
+    return [peer_name(gid, peer) for peer in range(size)]  # as it was when it joined: nothing here knows better
+
+
+def _lost_directories(
+    scope: Scope, groups: Mapping[int, Group], present: Container[str], missing: Container[str], retired: Container[int]
+) -> dict[Path, str]:
+    """Return the voters' directories that are empty or that a file names in vain, each with its peer's name."""
     lost = {
         path: path.name
         for path in scope.lost
-        if path.name not in there and gid_in(path.name) not in retired and _may_vote(path.name, groups)
+        if path.name not in present and gid_in(path.name) not in retired and _may_vote(path.name, groups)
     }
     for path, (name, incarnation) in scope.expected.items():
         if name in missing and name not in lost.values() and _may_vote(name, groups, incarnation):
             lost[path] = name
-    missing = [name for name in missing if name not in lost.values()]
-    if (whole := next((folder for folder in scope.folders if folder.whole), None)) is not None:
-        used = sizes.keys() - (whole.removed - (known.stage.groups.keys() if known else set()))
-        lost |= {whole.path / name: name for name in missing if gid_in(name) in used}
-        missing = []
-    for path, name in sorted(lost.items()):
-        yield _lost(path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0))
-    unseen = [listed(missing)] if missing else []
-    if groups and 0 not in groups and not any(gid_in(name) == 0 for name in (*there, *lost.values())):
-        unseen.append("the controllers")
-    if unseen:
-        text = f"not at hand, and so not compared: {'; '.join(unseen)}"
-        advice = "Give the directory of the whole cluster, copies of all peers in one directory, or --connect."
-        yield Finding("unchecked", "not-seen", TOGETHER, text, advice=advice)
+    return lost
 
 
 def _may_vote(name: str, groups: Mapping[int, Group], incarnation: int | None = None) -> bool:
-    """False if the disks know better than a file: the peer was removed, only learns, or has a later disk."""
+    """Tell whether to believe a file that names a voter. The disks may show it as removed, replaced or a learner."""
     gid, peer = split_name(name) or (-1, -1)
     if gid not in groups or not groups[gid].needed:
         return True
-    disks = (number for log in groups[gid].logs for one, number in log.facts.members if one == peer)
-    return peer in groups[gid].needed and (incarnation is None or incarnation >= max(disks, default=0))
-
-
-def _lost(path: Path, name: str, group: Group | None, size: int) -> Finding:
-    text = f"the directory of {name} is {'empty' if path.is_dir() else 'missing'}"
-    left = [] if group is None else group.intact
-    voters = f" has {counted(size, 'voter')}" if size else ""
-    evidence = f"group {gid_in(name)}{voters}; intact: {listed(left) or 'no peer'}"
-    advice = f"If you have it, put it back as it was. {way_on(replace_command(path, name), left, size)}"
-    cause = "it was deleted or moved, or its disk is not mounted"
-    return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)
+    incarnations = (number for log in groups[gid].logs for voter, number in log.facts.members if voter == peer)
+    return peer in groups[gid].needed and (incarnation is None or incarnation >= max(incarnations, default=0))
 
 
 def made_again(group: Group) -> Iterator[Finding]:
-    """New disks of members that the group knows with another disk. The rule is that of `membership.next_disk_ids`."""
-    refused = []
-    for log in (log for log in group.later if log.facts.mode == "forming" and log.shape.peer in log.facts.disk_ids):
-        peer, ids = log.shape.peer, log.facts.disk_ids
-        for other in (other for other in group.logs if other.disk is not log.disk):
-            if other.facts.disk_ids.get(peer, ids[peer]) != ids[peer] or (
-                other.facts.mode != "forming" and len(ids) == 1
-            ):
-                refused.append((log, other.label))
-                break
-    intact = [label for label in group.intact if all(label != log.label for log, _ in refused)]
+    """Report the new disks of members that the group knows with another disk."""
+    refused = [(log, witness) for log in group.later if (witness := _who_refuses(log, group))]
+    refused_labels = {log.label for log, _ in refused}
+    intact = [label for label in group.intact if label not in refused_labels]
     for log, witness in refused:
-        text = (
-            f"the disk of {peer_name(group.gid, log.shape.peer)} is missing: this is a new one, which its group refuses"
-        )
-        evidence = (f"{witness} has bootstrapped the group without this disk",)
-        cause = (
-            "the peer was started with `serve --new` after its directory was lost, or while its disk was not mounted"
-        )
-        advice = (
-            f"If you have the old directory, put it back as it was. {way_on(replacing(log.disk), intact, group.size)}"
-        )
-        yield Finding("fault", "missing", str(log.disk.place), text, (log.label,), evidence, cause, advice)
+        yield member_text.made_again(group, log, witness.label, intact)
 
 
-def way_on(command: str, intact: Sequence[str], size: int) -> str:
-    """What to do if a disk is lost for good."""
-    if 2 * len(intact) > size > 0:
-        return f"If it is lost, start the other peers and run {command}. Do not use an old copy."
-    keep = f" Keep a copy of {listed(intact)}: `shardkv inspect scan` reads the keys there." if intact else ""
-    lost = "Without it the group has no majority, and cannot replace a peer: acknowledged writes may be lost."
-    return f"{lost}{keep}"
+def _who_refuses(log: Log, group: Group) -> Log | None:
+    """Find a peer that has bootstrapped the group without this disk, by the rule of `membership.next_disk_ids`."""
+    peer = log.shape.peer
+    ids = log.facts.disk_ids
+    if log.facts.mode != "forming" or peer not in ids:  # a peer of an older release tells no ids
+        return None
+    for other in group.logs:
+        if other.disk is log.disk:
+            continue
+        knows_another_disk = other.facts.disk_ids.get(peer, ids[peer]) != ids[peer]
+        # No peer finishes forming before all have the ids of all disks, and this disk has only its own.
+        formed_without_it = other.facts.mode != "forming" and len(ids) == 1
+        if knows_another_disk or formed_without_it:
+            return other
+    return None

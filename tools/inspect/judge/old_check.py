@@ -13,126 +13,108 @@ from shardkv.places import split_name
 from shardkv.tools.inspect.ask.reader import is_address
 from shardkv.tools.inspect.ask.scope import Scope
 from shardkv.tools.inspect.facts import Disk
-from shardkv.tools.inspect.judge.cross_check import OLD_COPY, Group, lacks_what_it_had
-from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, listed
+from shardkv.tools.inspect.judge import old_text
+from shardkv.tools.inspect.judge.cross_check import lacks_what_it_had
+from shardkv.tools.inspect.judge.findings import Finding
+from shardkv.tools.inspect.judge.group import Group
 from shardkv.tools.inspect.judge.member_check import Members, Old
 from shardkv.tools.inspect.judge.shard_check import InForce, has_a_stray_copy
-from shardkv.tools.inspect.words import counted, named
-
-LISTING = "`shardkv inspect lost DIR` lists the keys."
-WHAT = {
-    "replaced": "the old disk of a replaced peer",
-    "removed": "{name} was removed from its group, as the log of {who} says",
-    "renewal": "the disk of a controller from before the present ones",
-    "aside": "an old disk that was set aside",
-}
 
 
 def gid_of(disk: Disk, cluster: str | None) -> int | None:
-    """The group that its name says, or else its stamp."""
+    """Return a disk's group by the name of its directory, or else by its owner if that is of this cluster."""
     if (name := split_name(disk.place.name)) is not None:
         return name[0]
     return disk.owner.gid if disk.owner and disk.owner.cluster == cluster else None
 
 
 def old_disks(members: Members, faults: Sequence[Finding]) -> Iterator[Finding]:
-    """A finding for each disk of a peer that was replaced or removed."""
+    """Yield a finding for each old disk. A group that has one of the `faults` gets no second one."""
+    faulty = {fault.place for fault in faults}
     for old in members.old:
-        disk, group = old.disk, _group_ahead_of(old, members)
-        text = WHAT[old.why].format(name=disk.owner and disk.owner.name, who=old.who)
-        if group is None or _is_given_up(old, group) or any(one.place == group.place for one in faults):
-            yield Finding("note", "set-aside", str(disk.place), f"{text}: {_standing(old, members, group)}")
-            continue
-        text = f"{disk.label} has committed entries that the group has lost"
-        evidence = (
-            f"{disk.label} is no member, but none of the members knows that",
-            *(log.standing() for log in group.logs),
-        )
-        advice = f"Do not start the group. Keep copies, and put its newest directories back. {LISTING}"
-        suspects = tuple(one.label for one in group.disks)
-        yield Finding("fault", "rolled-back", group.place, text, suspects, evidence, OLD_COPY, advice)
+        behind = _group_behind(old, members)
+        if behind is None or _is_given_up(old, behind) or behind.place in faulty:
+            yield old_text.set_aside(old, is_ahead=behind is not None, is_compared=_group_of(old, members) is not None)
+        else:
+            yield old_text.rolled_back(behind, old.disk)
 
 
 def _group_of(old: Old, members: Members) -> Group | None:
-    """The group with which it can be compared."""
+    """Return the group with which an old disk can be compared."""
     owner = old.disk.owner
-    return (
-        members.groups.get(owner.gid) if owner and owner.cluster == members.cluster and old.why != "renewal" else None
-    )
+    if owner is None or owner.cluster != members.cluster or old.why == "renewal":  # a renewal begins a new log
+        return None
+    return members.groups.get(owner.gid)
 
 
-def _group_ahead_of(old: Old, members: Members) -> Group | None:
-    """Its group, if that has lost something that this disk has."""
+def _group_behind(old: Old, members: Members) -> Group | None:
+    """Return the group of an old disk, if it has lost something that the disk has."""
     group = _group_of(old, members)
     return group if group is not None and lacks_what_it_had(group, old.disk) else None
 
 
 def _is_given_up(old: Old, group: Group) -> bool:
-    """Whether a member knows that the disk was replaced or removed."""
+    """Tell whether a member knows that the disk was replaced or removed."""
     owner = old.disk.owner
     assert owner is not None
-    numbers = [(log.shape.peer, log.shape.incarnation) for log in group.logs]
-    numbers += [member for log in group.logs for member in log.facts.members]
-    is_replaced = any(peer == owner.peer and number > owner.incarnation for peer, number in numbers)
+    incarnations = [(log.shape.peer, log.shape.incarnation) for log in group.logs]
+    incarnations += [member for log in group.logs for member in log.facts.members]
+    is_replaced = any(peer == owner.peer and number > owner.incarnation for peer, number in incarnations)
     return is_replaced or any(log.facts.has_removed(owner.peer) for log in group.logs)
 
 
-def _standing(old: Old, members: Members, poorer: Group | None) -> str:
-    if poorer is not None:
-        return "it has committed entries that its group lacks"
-    if old.disk.facts is None:
-        return f"it cannot be read, and is not compared ({'; '.join(old.disk.problems[:1])})"
-    return "it is not compared" if _group_of(old, members) is None else "it shows no loss"
-
-
 def given_up(known: InForce | None, disks: Sequence[Disk], cluster: str | None) -> Iterator[Finding]:
-    """A note for each group that was given up. `disks` are theirs."""
-    for gid in sorted(known.stage.retired) if known else ():
+    """Yield a note for each retired group. `disks` are theirs."""
+    if known is None:
+        return
+    for gid in sorted(known.stage.retired):
         own = [disk for disk in disks if gid_of(disk, cluster) == gid]
-        intact = [disk.label for disk in own if not disk.damage]
-        text = f"it was given up; intact: {listed(intact) or 'no peer at hand'}"
-        evidence = tuple(f"{disk.label}: {disk.damage[0]}" for disk in own if disk.damage)
-        waits = known is not None and gid in known.stage.groups
-        advice = "Keep these directories: the recovery needs them." if waits and intact else ""
-        yield Finding("note", "given-up", f"group {gid}", text, (), evidence, advice=advice)
+        # A retired group stays in the configuration until its recovery is finished.
+        yield old_text.given_up(gid, own, awaits_recovery=gid in known.stage.groups)
 
 
 def accepted_loss(
     scope: Scope, members: Members, known: InForce | None, retired: Sequence[Disk], faults: Sequence[Finding]
 ) -> Iterator[Finding]:
-    """What the operator has given up, with the number of keys that `lost_writes` lists for it. That replays the logs, so
-    it is asked only if a disk may have such keys. `retired` are the disks of the groups that were given up."""
-    stage = known.stage if known else None
-    deeds = [f"the recovery in change {num}" for kind, num, _ in (stage.repairs if stage else ()) if kind == "recovery"]
-    deeds += [f"change {stage.posted} with --accept-loss"] if stage and stage.accepts_loss else []
-    gids = {disk.owner.gid for disk in retired if disk.owner and stage and disk.owner.gid not in stage.groups}
-    gids |= {gid for gid, group in members.groups.items() if known and has_a_stray_copy(group, known)}
+    """Report what the operator has given up, with the number of lost keys. `retired` are the disks of retired groups."""
+    gids = _former_holders(members, known, retired) if known else set()
+    abandoned = []
     for old in members.old:
-        if (group := _group_ahead_of(old, members)) is not None and _is_given_up(old, group):
-            deeds.append(f"giving up {old.disk.label}")
+        if (group := _group_behind(old, members)) is not None and _is_given_up(old, group):
+            abandoned.append(old.disk)
             gids.add(group.gid)
-    gids -= {gid for gid, group in members.groups.items() if any(one.place == group.place for one in faults)}
-    count, limits, holders = 0, list[str](), set()
-    if gids - {0}:
-        from shardkv.tools.inspect.judge.lost import lost_writes  # slow to load, and seldom needed
+    # What a group has lost by a fault, nobody has accepted.
+    faulty = {fault.place for fault in faults}
+    gids -= {gid for gid, group in members.groups.items() if group.place in faulty}
 
-        found = lost_writes(scope.given)
-        limits += found.limits
-        accepted = (one for one in found.writes if one.gid in gids or not faults)  # its shard may have moved on
-        for _, writes in groupby(accepted, key=lambda one: one.key):
-            count += 1
-            holders |= {one.gid for one in writes}
+    keys = _count_lost_keys(scope, gids, has_faults=bool(faults))
+    deeds = old_text.deeds(known.stage if known else None, abandoned)
     revoked = any(log.facts.revokes for gid in gids & members.groups.keys() for log in members.groups[gid].logs)
-    if not deeds and not count and not (revoked and limits):
-        return
-    text = f"a loss was accepted by {listed(deeds) or 'giving up a copy of a shard'}: "
-    if count:
-        text += f"the cluster lacks writes of {counted(count, 'key')}, which disks of {named('group', holders)} have"
-    elif any(map(is_address, scope.places)):
-        text += "the lost keys cannot be counted over the network, only from the peers' directories"
-    else:
-        text += (
-            "the directories at hand have 0 keys with writes that the cluster lacks, but lost ones may have had more"
-        )
-    advice = f"{LISTING} The note stays while a disk has these writes." if count else ""
-    yield Finding("note", "accepted-loss", TOGETHER, text, (), tuple(limits), advice=advice)
+    # The controllers forget `--accept-loss` at the next change. Then only the lost keys show it, or, if not all writes
+    # can be read, the entry that has revoked the shard.
+    if deeds or keys.total or (revoked and keys.limits):
+        yield old_text.accepted_loss(deeds, keys, over_network=any(map(is_address, scope.places)))
+
+
+def _former_holders(members: Members, known: InForce, retired: Sequence[Disk]) -> set[int]:
+    """Return the groups in which a finished recovery or a cancelled move may have left writes behind."""
+    recovered = {disk.owner.gid for disk in retired if disk.owner and disk.owner.gid not in known.stage.groups}
+    return recovered | {gid for gid, group in members.groups.items() if has_a_stray_copy(group, known)}
+
+
+def _count_lost_keys(scope: Scope, gids: set[int], *, has_faults: bool) -> old_text.LostKeys:
+    """Count the keys that `lost_writes` lists for the accepted losses of these groups."""
+    if not gids - {0}:  # counting replays the logs, so it is skipped unless a group with shards may have such keys
+        return old_text.LostKeys(0, set(), ())
+    from shardkv.tools.inspect.judge.lost import lost_writes  # slow to load, and seldom needed
+
+    lost = lost_writes(scope.given)
+    limits = tuple(lost.limits)
+    # A shard may have moved on. So the writes in other groups count too, unless a fault may have lost them.
+    accepted = (write for write in lost.writes if write.gid in gids or not has_faults)
+    total = 0
+    holders: set[int] = set()
+    for _, writes in groupby(accepted, key=lambda write: write.key):
+        total += 1
+        holders |= {write.gid for write in writes}
+    return old_text.LostKeys(total, holders, limits)

@@ -1,84 +1,67 @@
-"""The findings about one peer: its damage, why it ended, and how it stands in its group."""
+"""The checks of one peer: its damage, why it ended, and how it stands in its group."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from shardkv.peer.cut_entries import cut_files
-from shardkv.peer.rescue_marker import is_marked, put_back_text
-from shardkv.places import log_file, peer_name, rescued_copy, split_name
+from shardkv.peer.rescue_marker import is_marked
+from shardkv.places import peer_name, rescued_copy, split_name
 from shardkv.raftlog.types import REPAIRED, ZERO
-from shardkv.shell import command
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.inspect.ask.last_words import LastWords
-from shardkv.tools.inspect.ask.scope import by_its_name, is_folder, is_served, start_command
-from shardkv.tools.inspect.facts import Disk, Problem
-from shardkv.tools.inspect.judge.cross_check import OLD_COPY, Group, Log, replacing, went_back
-from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, Kind, listed
-from shardkv.tools.inspect.judge.member_check import BY_HAND, way_on
-from shardkv.tools.inspect.phrases import OWN_MACHINE
-from shardkv.tools.inspect.words import clock, counted, position
+from shardkv.tools.inspect.ask.last_words import LastWords, Relapse
+from shardkv.tools.inspect.ask.scope import by_its_name, is_folder, is_served
+from shardkv.tools.inspect.facts import Disk
+from shardkv.tools.inspect.judge import peer_text
+from shardkv.tools.inspect.judge.advice import replacing, way_on
+from shardkv.tools.inspect.judge.findings import Finding, Kind
+from shardkv.tools.inspect.judge.group import Group, Log
 
-EVIDENCE_MAX = 10
+# --- damage -----------------------------------------------------------------------------------------------------------
 
 
 def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
-    """What `verify` has found in one directory, as one finding with its cause. `whole`: it is in a whole cluster."""
-    place, found = str(disk.place), disk.damage
-    yield from (Finding("note", "needs-snapshot", place, text) for text in disk.problems if text not in found)
+    """Report what `verify` has found in one directory, with all damage as one finding. `whole`: it is in a whole cluster."""
+    place = str(disk.place)
+    damages = disk.damage
+    left_by_crash = [text for text in disk.problems if text not in damages]
+    yield from (Finding("note", "needs-snapshot", place, text) for text in left_by_crash)
     yield from _cut_entries(disk, group)
-    if disk.facts and disk.facts.past_damage:
-        advice = "The peer does not need past/, and its group's other peers may have that history."
-        yield Finding("note", "unreadable", str(disk.place / "past"), disk.facts.past_damage, advice=advice)
-    if not found:
-        yield from _rescued(disk)
-        if disk.facts is None:
-            text = "it runs an older release, which tells only its damage and its committed entries"
-            yield Finding("unchecked", "not-compared", place, text, advice="Give its directory instead of its address.")
-        elif disk.facts.own_machine:
-            yield Finding("unchecked", "not-compared", place, f"{OWN_MACHINE}: only its log and checksums were checked")
+    if disk.facts and disk.facts.past_damage:  # only a note, since a power cut can cause it
+        yield peer_text.corrupt_past(disk, disk.facts.past_damage)
+    if not damages:
+        yield from _reservations(disk)
         return
-    gone = _gone(disk)
-    if not disk.opened and not gone:
-        yield Finding("unchecked", "unreadable", place, found[0])
+    gone = _missing_databases(disk)
+    if not disk.opened and not gone:  # it is out of reach, and may well be intact
+        yield Finding("unchecked", "unreadable", place, damages[0])
         return
-    kind, cause = _cause(disk.kind_of(found[0]), gone)
-    more = [f"... and {len(found) - 1 - EVIDENCE_MAX} more"] if len(found) > EVIDENCE_MAX + 1 else []
-    evidence = (*found[1 : EVIDENCE_MAX + 1], *more)
-    yield Finding("fault", kind, place, found[0], (disk.label,), evidence, cause, _advice(disk, group, kind, whole))
+    kind, cause = peer_text.kind_and_cause(disk.kind_of(damages[0]), gone)
+    yield peer_text.damaged(disk, kind, cause, _choose_advice(disk, group, kind, whole))
 
 
-def _rescued(disk: Disk) -> Iterator[Finding]:
-    """Report a rescued copy in the directory of a peer whose disk could be read."""
-    if (copy := rescued_copy(disk.place)) is None:
-        return
-    place, advice = str(disk.place), f"{put_back_text(copy)}."
-    if is_marked(copy):
-        text = "its files were deleted, moved or replaced while it ran"
-        yield Finding("fault", "missing", place, text, (disk.label,), advice=advice)
-    else:
-        text = f"{copy.name} was not read, and the peer does not start while that copy is there"
-        yield Finding("note", "mixed", place, text, advice=advice)
+def _reservations(disk: Disk) -> Iterator[Finding]:
+    """Report why a disk without damage may still not be fine."""
+    if (copy := rescued_copy(disk.place)) is not None:
+        if is_marked(copy):  # the copy is the peer's newest disk, and not the files that were read
+            yield peer_text.rescued(disk, copy)
+        else:
+            yield peer_text.unread_copy(disk, copy)
+    if disk.facts is None:
+        yield peer_text.older_release(disk)
+    elif disk.facts.own_machine:
+        yield peer_text.own_machine(disk)
 
 
 def _cut_entries(disk: Disk, group: Group | None) -> Iterator[Finding]:
     """Name each file in which a repair has saved entries."""
-    if disk.facts is not None and disk.facts.mode == "voter" and not disk.damage:
-        worth = "The peer has caught up with a leader since, and does not need the file."
-    else:
-        worth = "Keep the file until the peer has caught up: it may have the only copy of acknowledged writes."
+    caught_up = disk.facts is not None and disk.facts.mode == "voter" and not disk.damage
     for file in cut_files(disk.place):
-        text = f"{file.name} has entries that a repair cut off behind damage in the log, perhaps uncommitted"
-        advice = f"`{command('shardkv inspect log', file)}` shows them. {worth}"
-        if group is not None and _no_log_replaces_cut(disk, group):
-            yield Finding(
-                "unchecked", "repaired", str(disk.place), f"{text}. No log at hand reaches as far", advice=advice
-            )
-        else:
-            yield Finding("note", "repaired", str(disk.place), text, advice=advice)
+        # No check reads the file, so the cluster is not fine while acknowledged writes may be only there.
+        only_copy = group is not None and _no_log_replaces_cut(disk, group)
+        yield peer_text.cut_entries(disk, file, caught_up=caught_up, only_copy=only_copy)
 
 
 def _no_log_replaces_cut(disk: Disk, group: Group) -> bool:
@@ -90,156 +73,64 @@ def _no_log_replaces_cut(disk: Disk, group: Group) -> bool:
     return not has_majority and all(log.shape.last < disk.facts.recover_to for log in group.later)
 
 
-def _gone(disk: Disk) -> list[str]:
-    """The databases of a peer that have no file, if that is why it cannot be opened."""
-    kinds = [kind for kind in ("log", "state") if is_folder(disk.place / kind)]
-    is_peer = kinds or (split_name(disk.place.name) and is_folder(disk.place))
-    if disk.opened or not is_peer or not all(os.access(disk.place / kind, os.X_OK) for kind in (".", *kinds)):
+def _missing_databases(disk: Disk) -> list[str]:
+    """Return the databases of a peer that have no file, if that is why it cannot be opened."""
+    folders = [name for name in ("log", "state") if is_folder(disk.place / name)]
+    is_peer = folders or (split_name(disk.place.name) and is_folder(disk.place))
+    if disk.opened or not is_peer:
         return []
-    needed = {*kinds, "state", *(["log"] if disk.log_missing or not kinds else [])}
-    return sorted(kind for kind in needed if not (disk.place / kind / DATA_FILE).is_file())
+    if not all(os.access(disk.place / name, os.X_OK) for name in (".", *folders)):
+        return []  # the files may be there, where this user cannot look
+    may_have_no_log = folders == ["state"] and not disk.log_missing  # a folder or a kvsrv
+    needed = ["state"] if may_have_no_log else ["log", "state"]
+    return [name for name in needed if not (disk.place / name / DATA_FILE).is_file()]
 
 
-def _cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
-    if gone:
-        return (
-            "missing",
-            f"{listed(f'{kind}/' for kind in gone)} was deleted, or the directory was not copied completely",
-        )
-    if problem == "two-peers":
-        return "mixed", BY_HAND
-    if problem in ("old-log", "old-state"):
-        return "mixed", "log/ and state/ were copied at different moments, or one of them was put back from an old copy"
-    return "damaged", "the disk, or a copy that was interrupted or made while the peer ran"
-
-
-def _advice(disk: Disk, group: Group | None, kind: str, whole: bool) -> str:
-    repair = f"`{command('shardkv inspect repair', disk.place, 'NEW')}` copies what is readable."
-    named = split_name(by_its_name(disk.place).name) is not None
+def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> str:
+    """Choose the advice for a damaged disk, by where else its data may be."""
+    has_peer_name = split_name(by_its_name(disk.place).name) is not None
     if copy := rescued_copy(disk.place):
-        return f"{put_back_text(copy)}."
-    if group is None and whole and not named:
-        return "No peer has a directory of this name. If it is a copy, move it elsewhere, and inspect again."
-    if is_folder(disk.place / "state") and not is_folder(disk.place / "log"):
-        repair = f"`{command('shardkv inspect scan', disk.place)}` shows the keys that are readable."
-        if not disk.log_missing and (disk.owner is not None or not named):  # a folder or a kvsrv
-            return f"No other disk has this data. Keep a copy. Restore a backup, or see what is left: {repair}"
+        return peer_text.put_back(copy)
+    if group is None and whole and not has_peer_name:  # a damaged stray copy is no reason to restore a backup
+        return peer_text.STRAY_COPY
+
+    state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
+    salvage = peer_text.salvage(disk, state_only=state_only)
+    is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
+    if is_folder_or_kvsrv:
+        return f"{peer_text.ONLY_DISK} {salvage}"
     if group is None and whole:
-        return f"No peer of its group can be read. Keep copies. Restore a backup, or see what is left: {repair}"
-    if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
-        return (
-            f"Keep a copy. If the peer has a group, inspect the whole cluster: the others may have everything. {repair}"
-        )
-    intact = group.intact
+        return f"{peer_text.GROUP_UNREADABLE} {salvage}"
+    if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):  # it was given without its group
+        return f"{peer_text.INSPECT_THE_GROUP} {salvage}"
     if group.size <= 1:
-        return f"No other peer has this data. Restore a backup, or keep a copy and see what is left: {repair}"
-    lost = way_on(replacing(disk), intact, group.size)
+        return f"{peer_text.ONLY_PEER} {salvage}"
+    return _choose_advice_in_group(disk, group, kind)
+
+
+def _choose_advice_in_group(disk: Disk, group: Group, kind: Kind) -> str:
+    """Choose the advice for a damaged disk whose group has other voters."""
+    if_lost = way_on(replacing(disk), group.intact, group.size)
     if only_its_state(disk):
-        if disk.facts and disk.facts.base and all(_stateless(log) for log in group.logs):
-            return "Its log is compacted, and no peer at hand can send it a state. Keep a copy. Put its newest state/ back."
-        return "Its log has all its promises. Keep a copy. Start it with its group: it makes a new state."
+        # A whole log can make the state again. A compacted one needs another peer's snapshot.
+        is_compacted = disk.facts and disk.facts.base
+        if is_compacted and all(_stateless(log) for log in group.logs):
+            return peer_text.PUT_STATE_BACK
+        return peer_text.START_FOR_NEW_STATE
     if kind == "damaged":
-        return f"Keep a copy. Start it with its group: it repairs what it safely can, or refuses to start. {lost}"
-    return f"It cannot start like this. Keep a copy. Put its own newest files back. {lost}"
+        return f"{peer_text.START_FOR_REPAIR} {if_lost}"
+    return f"{peer_text.PUT_FILES_BACK} {if_lost}"
 
 
 def only_its_state(disk: Disk) -> bool:
-    """It is damaged, but its log is not."""
-    if gone := _gone(disk):
+    """Tell whether a disk is damaged, but its log is not."""
+    if gone := _missing_databases(disk):
         return gone == ["state"]
     return bool(disk.damage) and all(disk.kind_of(text) in ("state", "old-state") for text in disk.damage)
 
 
-def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
-    """The peer's log of events against its disk. The log was read first."""
-    facts, place = disk.facts, by_its_name(disk.place)
-    if facts is not None and facts.failed and not (words and words.dead):
-        yield _failed_commit(disk, facts.failed)
-    if words is None:
-        return
-    if words.unreadable:
-        text = f"it cannot be read, so {disk.label} was not compared with it: {words.unreadable}"
-        yield Finding("unchecked", "unreadable", str(words.file), text)
-    if words.dead and not (facts and facts.running):
-        death = words.deaths[-1]
-        evidence = (f"{words.file} says so at {clock(death.time_ms)}",)
-        advice = f"Remove the cause, then run {start_command(place)}."
-        text = f"it ended with an error: {death.why}"
-        yield Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, advice=advice)
-    if facts is None or facts.shape is None or disk.owner is None or disk.owner.name != place.name:
-        return
-    if not facts.shape.counts or not facts.boot or disk.damage:  # a new or migrated disk has not written this log
-        return
-    proof = f"{words.file} has its start number {words.boot} at {clock(words.time_ms)}"
-    if words.boot > facts.boot:
-        yield went_back(
-            disk, f"it went back in time: its disk knows only {counted(facts.boot, 'start')} of {words.boot}", proof
-        )
-    elif words.boot == facts.boot and words.term > facts.shape.term:
-        text = f"it went back in time: it is in term {facts.shape.term}, but it has been in term {words.term}"
-        yield went_back(disk, text, f"{proof}, and term {words.term} after that")
-
-
-def _failed_commit(disk: Disk, databases: Sequence[str]) -> Finding:
-    from shardkv.store.data_file import FAILED_FILE  # which imports LMDB
-
-    text = f"it ended with an error: a commit to {listed(f'{name}/' for name in databases)} failed"
-    evidence = tuple(f"{disk.place / name / FAILED_FILE} says so" for name in databases)
-    cause = "its disk was full, or could not be written"
-    if disk.owner is not None and not any(bytes.fromhex(disk.owner.cluster)):  # a folder: its program has got the error
-        return Finding(
-            "note", "died", str(disk.place), text, (), evidence, cause, "Remove the cause, and open it again."
-        )
-    advice = f"Nothing that was acknowledged is lost. Remove the cause, then run {start_command(disk.place)}."
-    return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, cause, advice)
-
-
-def without_logs(disks: Iterable[Disk], words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
-    """Peers of `shardkv serve` write their events wherever the operator sends them."""
-    if bare := [disk for disk in disks if words[disk.place] is None and is_served(disk.place)]:
-        place = by_its_name(bare[0].place)
-        text = f"{counted(len(bare), 'peer')} without a log of events: errors, and starts on old copies, may not show"
-        advice = f"Keep all that `shardkv serve` prints, for {place.name} in {log_file(place.parent, place.name)}."
-        yield Finding("note", "no-log", TOGETHER, text, advice=advice)
-
-
-def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
-    """Peers that have run on an old disk. That disk has gone on since, so only their own logs still show it."""
-    told = [(disk, said) for disk in group.disks if (said := words[disk.place]) and said.relapses]
-    doubt = ", unless they were new disks whose first start is not in the log"
-    for moment in sorted((one.time_ms for _, said in told for one in said.relapses), reverse=True):
-        then = [
-            (disk, said, one) for disk, said in told for one in said.relapses if one.since_ms <= moment <= one.time_ms
-        ]
-        evidence = {disk.label: f"{said.file} says at {clock(one.time_ms)}: {one.text}" for disk, said, one in then}
-        if 0 < group.size <= len(evidence):  # all were down at one moment, so none can have filled another
-            doubt *= any(one.ahead for _, _, one in then)
-            text = f"all its peers were started on old copies{doubt}: what was written after those copies is lost"
-            advice = (
-                "If you have the newer directories, keep them: add their paths to `shardkv inspect lost DIR`, which "
-                "lists the lost writes. Putting them back loses what was written since. "
-                "If you have restored a backup on purpose, move these files out of logs/."
-            )
-            yield Finding(
-                "fault", "rolled-back", group.place, text, tuple(evidence), tuple(evidence.values()), OLD_COPY, advice
-            )
-            return
-    if group.size and 2 * len(told) > group.size:  # they may have elected a leader before one of them was filled again
-        doubt *= 2 * sum(not all(one.ahead for one in said.relapses) for _, said in told) <= group.size
-        text = (
-            f"most of its peers were started on old copies{doubt}: no disk shows whether acknowledged writes were lost"
-        )
-        advice = "Compare the latest writes with what your clients know. Then move these peers' files out of logs/."
-        yield Finding("unchecked", "went-back", group.place, text, tuple(disk.label for disk, _ in told), advice=advice)
-    for disk, said in told:
-        last = said.relapses[-1]
-        text = f"at {clock(last.time_ms)} it was started on an old copy: {last.text}"
-        text += ", unless that was a new disk whose first start is not in its log" * last.ahead
-        yield Finding("note", "went-back", str(disk.place), text)
-
-
 def _stateless(log: Log) -> bool:
-    """It needs a snapshot from another peer."""
+    """Tell whether a peer needs a snapshot from another one."""
     if log.facts.applied is not None:
         return log.facts.applied.index < log.facts.base
     unusable = log.disk.facts is not None and log.disk.facts.applied is None
@@ -247,15 +138,91 @@ def _stateless(log: Log) -> bool:
 
 
 def no_state_left(group: Group) -> Iterator[Finding]:
-    """Each peer waits for a snapshot that none can send."""
+    """Report a group in which each peer waits for a snapshot that none can send."""
     stateless = [log.label for log in group.later if _stateless(log)]
     if group.size and len(stateless) >= max(group.size, len(group.later)):
-        text = "no peer has a state that its log continues: what was compacted is lost"
-        cause, advice = (
-            "state/ was lost on all peers",
-            "Keep copies. Put the newest state/ of one peer back, or restore a backup.",
-        )
-        yield Finding("fault", "no-state", group.place, text, tuple(stateless), (), cause, advice)
+        yield peer_text.no_state(group, stateless)
+
+
+# --- the log of events ------------------------------------------------------------------------------------------------
+
+
+def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
+    """Report why a peer died, and whether its disk is older than its log of events, which must have been read first."""
+    facts = disk.facts
+    place = by_its_name(disk.place)
+    death_is_logged = words is not None and words.dead
+    if facts is not None and facts.failed and not death_is_logged:  # a logged death is reported below
+        in_folder = disk.owner is not None and not any(bytes.fromhex(disk.owner.cluster))
+        yield peer_text.failed_commit(disk, facts.failed, in_folder=in_folder)
+    if words is None:
+        return
+    if words.unreadable:
+        yield peer_text.unreadable_events(disk, words)
+    runs_again = facts is not None and facts.running
+    if death_is_logged and not runs_again:
+        yield peer_text.died(disk, place, words)
+    # The log was found by the directory's name, so it says nothing about another peer's disk in that directory.
+    if disk.owner is not None and disk.owner.name == place.name:
+        yield from _older_than_events(disk, words)
+
+
+def _older_than_events(disk: Disk, words: LastWords) -> Iterator[Finding]:
+    """Report an undamaged disk that would vote, and has forgotten a start or a term."""
+    facts = disk.facts
+    if facts is None or facts.shape is None or disk.damage:
+        return
+    if not facts.shape.counts or not facts.boot:  # a new or migrated disk has not written this log
+        return
+    if words.boot > facts.boot:
+        yield peer_text.fewer_starts(disk, facts.boot, words)
+    elif words.boot == facts.boot and words.term > facts.shape.term:
+        yield peer_text.earlier_term(disk, facts.shape.term, words)
+
+
+def without_logs(disks: Iterable[Disk], words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+    """Report peers of `shardkv serve` without a log of events. They write it wherever the operator sends it."""
+    if bare := [disk for disk in disks if words[disk.place] is None and is_served(disk.place)]:
+        yield peer_text.without_logs(bare)
+
+
+def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+    """Report peers that have run on an old copy. The disk has gone on since, so only their logs of events still show it.
+
+    A relapse that is `ahead` is in doubt: it may have been a new disk whose first start was not logged.
+    """
+    relapsed = [(disk, events) for disk in group.disks if (events := words[disk.place]) and events.relapses]
+    if together := _simultaneous_relapses(relapsed, group.size):  # no peer can have filled another, so writes are lost
+        yield peer_text.all_relapsed(group, together, in_doubt=any(relapse.ahead for _, _, relapse in together))
+        return
+    # A majority may have elected a leader before one of them was filled again. The disks agree either way.
+    if group.size and 2 * len(relapsed) > group.size:
+        certain = sum(_has_certain_relapse(events) for _, events in relapsed)
+        suspects = tuple(disk.label for disk, _ in relapsed)
+        yield peer_text.most_relapsed(group, suspects, in_doubt=2 * certain <= group.size)
+    for disk, events in relapsed:
+        yield peer_text.relapsed(disk, events.relapses[-1])
+
+
+def _has_certain_relapse(events: LastWords) -> bool:
+    return not all(relapse.ahead for relapse in events.relapses)
+
+
+def _simultaneous_relapses(
+    relapsed: Sequence[tuple[Disk, LastWords]], size: int
+) -> list[tuple[Disk, LastWords, Relapse]]:
+    """Return the latest relapses before which all `size` peers were down at one moment, if there are any."""
+    starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.relapses]
+    for moment in sorted((relapse.time_ms for _, _, relapse in starts), reverse=True):
+        down = [
+            (disk, events, relapse) for disk, events, relapse in starts if relapse.since_ms <= moment <= relapse.time_ms
+        ]
+        if 0 < size <= len({disk.label for disk, _, _ in down}):  # a size of 0 is unknown
+            return down
+    return []
+
+
+# --- what crashes leave -----------------------------------------------------------------------------------------------
 
 
 def _was_cut_off(log: Log) -> bool:
@@ -263,26 +230,32 @@ def _was_cut_off(log: Log) -> bool:
 
 
 def crashes(groups: Iterable[Group], places: int, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
-    """The peers that neither run, nor have stopped in good order, nor have ended their last run with an error."""
-    died = {place for place, said in words.items() if said and said.dead and said.deaths[-1].ran}
-    logs = (log for group in groups for log in group.logs if log.disk.place not in died)
-    if crashed := [log.label for log in logs if _was_cut_off(log) and not log.facts.failed]:
-        who = f"all {places} peers" if len(crashed) == places > 1 else listed(crashed)
-        yield Finding("note", "crashed", TOGETHER, f"{who} crashed or got killed: no stop is recorded")
+    """Report the peers that neither run, nor have stopped in good order, nor have ended their last run with an error."""
+    # A start that died before it `ran` is not in the journal, so it does not explain how the last run there has ended.
+    died = {place for place, events in words.items() if events and events.dead and events.deaths[-1].ran}
+    crashed = []
+    for group in groups:
+        for log in group.logs:
+            ended_with_error = log.disk.place in died or log.facts.failed
+            if _was_cut_off(log) and not ended_with_error:
+                crashed.append(log.label)
+    if crashed:
+        yield peer_text.crashed(crashed, places)
 
 
-def or_copied_live(found: Finding, groups: Iterable[Group]) -> Finding:
-    """A copy of a running peer looks like a crashed one, and lacks what the later copies have. Nothing tells them apart."""
+def or_copied_live(fault: Finding, groups: Iterable[Group]) -> Finding:
+    """Add a harmless explanation to a rollback if none of its suspects has stopped in good order.
+
+    A copy of a running peer looks like a crashed one, and lacks what the later copies have. Nothing tells them apart.
+    """
     unstopped = {log.label for group in groups for log in group.logs if _was_cut_off(log)}
-    if found.kind not in ("rolled-back", "old-group") or not found.advice or not unstopped >= set(found.suspects):
-        return found
-    cause = f"{found.cause}. Or nothing is lost, and these are copies of running peers from different moments"
-    advice = f"{found.advice} If they are such copies, inspect the cluster itself, or copy it while it is stopped."
-    return replace(found, cause=cause, advice=advice)
+    if fault.kind in ("rolled-back", "old-group") and fault.advice and unstopped >= set(fault.suspects):
+        return peer_text.or_copied_live(fault)
+    return fault
 
 
 def notes(group: Group) -> Iterator[Finding]:
-    """What is normal after crashes, but may answer a question."""
+    """Report what is normal after crashes, but may answer a question."""
     for log in group.logs:
         for kind, text in (*_standing(log, group), *_journal(log)):
             yield Finding("note", kind, str(log.disk.place), text)
@@ -290,91 +263,66 @@ def notes(group: Group) -> Iterator[Finding]:
 
 
 def _learners(group: Group) -> Iterator[Finding]:
-    """Those at the end of the newest log, if its last change of members is committed."""
-    if (newest := max(group.logs, key=lambda log: log.shape.last, default=None)) is None:
+    """Report each learner, or the change of it that is not known to be committed."""
+    if (newest := group.newest) is None:
         return
     logs = {log.shape.peer: log for log in group.logs}
-    stored = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
-    last = stored if newest.facts.last_learners is None else dict(newest.facts.last_learners)
-    agreed = last if _has_settled_members(group, newest) else stored
-    for peer in sorted(last | agreed):
-        name, log = peer_name(group.gid, peer), logs.get(peer)
-        if peer not in last or peer not in agreed:
-            change = "addition" if peer in last else "promotion" if peer in dict(newest.shape.voters) else "removal"
-            yield _open_change(group, newest, change, name)
-            continue
-        if log is None:
-            place, first = group.place, "Start it, unless it runs"
-            text = f"{name} is a learner, and does not vote yet: its directory is not at hand"
+    at_stored_commit = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
+    # A peer of an older release does not tell the learners at the end of its log.
+    latest = at_stored_commit if newest.facts.last_learners is None else dict(newest.facts.last_learners)
+    committed = latest if _has_settled_members(group, newest) else at_stored_commit
+    for peer in sorted(latest | committed):
+        name = peer_name(group.gid, peer)
+        if peer in latest and peer in committed:
+            yield peer_text.learner(group, name, logs.get(peer))
+        elif peer in latest:
+            yield peer_text.open_change(group, newest, "addition", name)
+        elif peer in dict(newest.shape.voters):
+            yield peer_text.open_change(group, newest, "promotion", name)
         else:
-            place, first = str(log.disk.place), "Wait" if log.facts.running else "Start it"
-            text = "it is a learner, and does not vote yet"
-        remove = command("shardkv peer remove", name, dir="DIR")
-        advice = f"{first}: it votes when it has caught up. Or give it up: `{remove}`."
-        yield Finding("note", "learner", place, text, advice=advice)
+            yield peer_text.open_change(group, newest, "removal", name)
 
 
 def _open_removals(group: Group) -> Iterator[Finding]:
-    newest = max(group.logs, key=lambda log: log.shape.last, default=None)
+    """Report each removal of a voter that is not known to be committed."""
+    newest = group.newest
     if newest is not None and not _has_settled_members(group, newest):
-        for name in (peer_name(group.gid, peer) for peer in sorted(group.voters - group.needed)):
-            yield _open_change(group, newest, "removal", name)
+        for peer in sorted(group.voters - group.needed):
+            yield peer_text.open_change(group, newest, "removal", peer_name(group.gid, peer))
 
 
 def _has_settled_members(group: Group, log: Log) -> bool:
-    """The stored commit index lags, so the logs together may show that the last change of members is committed."""
+    """Tell whether a log's last change of members is committed. The stored commit index lags, so all logs are asked."""
     at = log.facts.members_at
     return group.commitment.through(log.shape) >= (log.shape.last.index if at is None else at)
 
 
-def _open_change(group: Group, newest: Log, change: str, name: str) -> Finding:
-    text = f"the {change} of {name} is in the log of {newest.label}, but it is not known to be committed"
-    keep = "" if change == "addition" else f"Keep the files of {name}: the group may still need it. "
-    then = {
-        "addition": "run the same `shardkv peer add` again",
-        "promotion": f"start {name} too",
-        "removal": f"run `{command('shardkv peer remove', name, dir='DIR')}` again",
-    }[change]
-    return Finding("note", "undecided", group.place, text, advice=f"{keep}Start the peers of the group, and {then}.")
-
-
 def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:
-    facts, shape, known = log.facts, log.shape, group.commitment
-    if facts.mode == "forming":
-        yield "forming", "it is new, and does not vote until all peers of its group have answered"
-    elif facts.mode == "recovering" and facts.recover_to == ZERO:
-        yield "recovering", "it went back in time and knows it: it does not vote until its group has filled it again"
-    elif facts.mode == "recovering":
-        yield "recovering", f"it does not vote until it has the entries up to {position(facts.recover_to)}"
-    if facts.running:
+    """Say why a peer does not vote, and how the end of its log differs from what is committed."""
+    shape = log.shape
+    commitment = group.commitment
+    if log.facts.mode == "forming":
+        yield "forming", peer_text.FORMING
+    elif log.facts.mode == "recovering":
+        yield "recovering", peer_text.recovering(log.facts.recover_to)
+    if log.facts.running:  # its log goes on, and was read at another moment than the others
         return
-    through = known.through(shape)
-    if shape.holds(known.last) is False:
-        yield "behind", f"it is behind: its log ends at {position(shape.last)}, and {position(known.last)} is committed"
-    if through < shape.last.index:
-        entries = (
-            f"entries {through + 1} to {shape.last.index} are"
-            if through + 1 < shape.last.index
-            else f"entry {through + 1} is"
-        )
-        if known.of(shape.position(through + 1) or ZERO) == "no":
-            yield (
-                "uncommitted",
-                f"its {entries} not committed, and will be dropped: no client was told that they succeeded",
-            )
-        else:
-            yield "undecided", f"it is unknown whether its {entries} committed"
+    first_open = commitment.through(shape) + 1
+    if shape.holds(commitment.last) is False:  # None would mean that it has compacted the entry
+        yield "behind", peer_text.behind(shape.last, commitment.last)
+    if first_open <= shape.last.index:
+        # If the first entry of the tail can never be committed, neither can those after it.
+        is_doomed = commitment.of(shape.position(first_open) or ZERO) == "no"
+        yield peer_text.tail(first_open, shape.last.index, is_doomed=is_doomed)
 
 
 def _journal(log: Log) -> Iterator[tuple[Kind, str]]:
-    lines = [line for line in log.facts.journal if line.boot == log.facts.boot]
-    space = [line for line in lines if line.name in ("no space", "space again")]
-    if space and space[-1].name == "no space":
-        yield "no-space", f"it has been short of disk space since {clock(space[-1].time_ms)}: make room"
-    elif space:
-        yield "no-space", f"it was short of disk space until {clock(space[-1].time_ms)}"
-    for line in lines:
+    """Say what trouble the journal has recorded since the peer's last start."""
+    last_run = [line for line in log.facts.journal if line.boot == log.facts.boot]
+    if about_space := [line for line in last_run if line.name in ("no space", "space again")]:
+        yield "no-space", peer_text.journal_line(about_space[-1])  # the last line says whether the shortage is over
+    for line in last_run:
         if line.name.startswith(REPAIRED):
-            yield "repaired", f"at its last start it {line.name}"
+            yield "repaired", peer_text.journal_line(line)
         elif line.name == "went back in time":
-            yield "went-back", f"at {clock(line.time_ms)} its leader showed it that it had gone back in time"
+            yield "went-back", peer_text.journal_line(line)

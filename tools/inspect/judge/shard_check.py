@@ -1,6 +1,6 @@
-"""The groups against the configuration, and against each other.
+"""The check of the groups against the configuration, and against each other.
 
-This finds a whole group that went back in time, which its own peers cannot show. **The rule**: a change posts its number
+It finds a whole group that went back in time, which its own peers cannot show. **The rule**: a change posts its number
 before any group hears of it, and comes into force only after its groups have committed their steps. What is in a stored
 state has happened. What a group *may* have done is in the states and logs of its peers, if so many of them are at hand
 that one belongs to each majority.
@@ -9,16 +9,13 @@ that one belongs to each majority.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from shardkv.tools.inspect.facts import Facts, Shard, Stage
-from shardkv.tools.inspect.judge.cross_check import Group
-from shardkv.tools.inspect.judge.findings import Finding, Kind, listed
+from shardkv.tools.inspect.judge import cluster_text
+from shardkv.tools.inspect.judge.findings import Finding
+from shardkv.tools.inspect.judge.group import Group
 from shardkv.tools.inspect.rules import RequiredStep, required_steps
-from shardkv.tools.inspect.words import named, safe
-
-ALL_BACK = "the directories of the whole group were put back from old copies"
-NEWEST = "Do not start the cluster. Keep copies. Put the newest directories of {0} back, or all groups from one backup."
 
 
 class InForce(NamedTuple):
@@ -29,116 +26,119 @@ class InForce(NamedTuple):
 
 
 def in_force(controllers: Group | None) -> InForce | None:
-    """None if no controller's state can be read."""
+    """Return the controllers' newest committed records, or None if no controller's state can be read."""
     if controllers is None:
         return None
-    found = [
-        InForce(stage, disk.facts.changes)
-        for disk in controllers.disks
-        if disk.facts is not None
-        for number, stage in enumerate(disk.facts.stages or ())
-        if not number or controllers.commitment.of(stage.at) == "yes"
-    ]
-    return max(found, key=lambda one: one.stage.at, default=None)
+    committed = []
+    for disk in controllers.disks:
+        if disk.facts is None:
+            continue
+        for number, stage in enumerate(disk.facts.stages or ()):
+            if number == 0 or controllers.commitment.of(stage.at) == "yes":  # the first stage is the stored state
+                committed.append(InForce(stage, disk.facts.changes))
+    return max(committed, key=lambda records: records.stage.at, default=None)
 
 
 def witnesses(group: Group) -> list[Facts]:
-    """Peers of which at least one has everything that the group has committed. Empty if too few are at hand."""
-    found = [disk.later for disk in group.disks if disk.later and (disk.later.shards is not None or disk.later.stages)]
-    voting = [
-        facts for facts in found if facts.mode == "voter" and not (facts.shape and group.learns(facts.shape.peer))
+    """Return peers of which at least one has everything that the group has committed, or none if too few are at hand."""
+    with_state = [
+        disk.later for disk in group.disks if disk.later and (disk.later.shards is not None or disk.later.stages)
     ]
-    return found if len(voting) > max(group.spare, 0) else []
+    voting = [
+        facts for facts in with_state if facts.mode == "voter" and not (facts.shape and group.learns(facts.shape.peer))
+    ]
+    return with_state if len(voting) > max(group.spare, 0) else []
 
 
 def _stored(group: Group) -> Mapping[int, Shard]:
-    """The shards in the newest stored state of a group."""
+    """Return the shards in the newest stored state of a group."""
     states = [log.facts for log in group.logs if log.facts.applied and log.facts.shards is not None]
-    return max(states, key=lambda facts: facts.applied or (0, 0)).shards or {} if states else {}
+    if not states:
+        return {}
+    return max(states, key=lambda facts: facts.applied or (0, 0)).shards or {}
 
 
 def _reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
-    """The last change of which the group may have done a step for this shard, and whether that is more than copying."""
+    """Return the last change in which the group may have done a step for a shard, and whether that is more than copying."""
     records = [record for facts in peers if (record := (facts.shards or {}).get(shard))]
     steps = [facts.moves[shard] for facts in peers if shard in facts.moves]
     return max([(0, False), *steps, *((record.num, record.state != "staging") for record in records)])
 
 
 def shard_check(groups: Mapping[int, Group], known: InForce | None) -> Iterator[Finding]:
-    """The faults between the groups of a cluster."""
-    shards = {gid: _stored(group) for gid, group in groups.items() if gid}
-    if 0 in groups and not (known and known.stage.due == "restore"):  # which fills the groups first
+    """Yield a fault for each group, the controllers included, that is older than the others."""
+    shards = {gid: _stored(group) for gid, group in groups.items() if gid != 0}
+    is_restoring = known is not None and known.stage.due == "restore"
+    if 0 in groups and not is_restoring:  # a restore fills the groups first, so they are rightly ahead
+        # The numbers of changes are compared only if the epochs show nothing.
         yield from list(_before_a_rebuild(groups)) or _old_controllers(groups[0], shards)
     required = required_steps(known.changes if known else (), known.stage.current if known else None, shards)
     for gid in shards:
-        peers = witnesses(groups[gid])
-        missed = [
-            (shard, step)
-            for shard, step in sorted(required.get(gid, {}).items())
-            if peers and step.is_missed(_reached(peers, shard), _serves(peers, shard))
-        ]
-        if missed:
-            yield _old_group(groups[gid], missed, known is not None)
+        if missed := _missed_steps(groups[gid], required.get(gid, {})):
+            yield cluster_text.old_group(groups[gid], missed, with_controllers=known is not None)
 
 
-def _serves(peers: list[Facts], shard: int) -> bool:
-    """A migrated group has no record of the shards that it gave away before."""
+def _missed_steps(group: Group, required: Mapping[int, RequiredStep]) -> list[tuple[int, RequiredStep]]:
+    """Return each (shard, step) that the group must have done, and of which it has no trace."""
+    peers = witnesses(group)
+    if not peers:
+        return []  # the peers at hand may only lag
+    return [
+        (shard, step)
+        for shard, step in sorted(required.items())
+        if step.is_missed(_reached(peers, shard), _knows_shard(peers, shard))
+    ]
+
+
+def _knows_shard(peers: list[Facts], shard: int) -> bool:
+    """Tell whether a peer has a trace of a shard. A migrated group has none of those that it gave away before."""
     return any(shard in (facts.shards or {}) or shard in facts.moves for facts in peers)
 
 
-def _old_group(group: Group, missed: list[tuple[int, RequiredStep]], with_controllers: bool) -> Finding:
-    reasons: dict[str, list[int]] = {}
-    for shard, (num, gains, other) in missed:
-        done = "gave it" if gains else "took from it"
-        why = f"since change {num}, group {other} serves its" if other else f"change {num} is in force, and {done}"
-        reasons.setdefault(why, []).append(shard)
-    evidence = [f"{why} {named('shard', shards)}" for why, shards in reasons.items()]
-    evidence.append(f"no state and no log of {listed(disk.label for disk in group.disks)} has that step")
-    text = f"it is older than the other groups: it has missed the moves of {named('shard', [one[0] for one in missed])}"
-    cause = ALL_BACK + ("" if with_controllers else ", or a change was cancelled with --accept-loss")
-    suspects = tuple(disk.label for disk in group.disks)
-    return Finding(
-        "fault", "old-group", group.place, text, suspects, tuple(evidence), cause, NEWEST.format(group.place)
-    )
+def _possible_stages(controllers: Group) -> list[Stage]:
+    """Return all records that the controllers may have committed, or none if too few are at hand to know."""
+    return [stage for facts in witnesses(controllers) for stage in facts.stages or ()]
 
 
 def _old_controllers(controllers: Group, shards: Mapping[int, Mapping[int, Shard]]) -> Iterator[Finding]:
-    posted = max((stage.posted for facts in witnesses(controllers) for stage in facts.stages or ()), default=None)
-    ahead = {gid: max((record.num for record in held.values()), default=0) for gid, held in shards.items()}
-    if posted is not None and max(ahead.values(), default=0) > posted:
-        text = f"the controllers are older than the groups: they know no change after {posted}"
-        evidence = tuple(f"group {gid} has done a step of change {num}" for gid, num in ahead.items() if num > posted)
-        suspects = tuple(disk.label for disk in controllers.disks)
-        advice, cause = (NEWEST.format("the controllers"), ALL_BACK) if posted else ("", "the controllers are new")
-        yield Finding("fault", "old-group", controllers.place, text, suspects, evidence, cause, advice)
+    """Report controllers that have not posted a change of which a group has done a step."""
+    if not (stages := _possible_stages(controllers)):
+        return
+    posted = max(stage.posted for stage in stages)
+    ahead = {}
+    for gid, held in shards.items():
+        last_change = max((record.num for record in held.values()), default=0)
+        if last_change > posted:
+            ahead[gid] = last_change
+    if ahead:
+        yield cluster_text.old_controllers(controllers, posted, ahead)
 
 
 def _before_a_rebuild(groups: Mapping[int, Group]) -> Iterator[Finding]:
-    """Controllers of a lower epoch than a group has seen, whatever their numbers."""
-    controllers = groups[0]
-    epoch = max((stage.epoch for facts in witnesses(controllers) for stage in facts.stages or ()), default=None)
-    later = [
-        gid for gid, group in groups.items() if epoch is not None and any(log.facts.epoch > epoch for log in group.logs)
-    ]
-    if later:
-        text = "the controllers are older than the last rebuild: the groups refuse them"
-        evidence = tuple(f"group {gid} has obeyed controllers of a later epoch" for gid in later)
-        suspects = tuple(disk.label for disk in controllers.disks)
-        advice = NEWEST.format("the controllers")
-        yield Finding("fault", "old-group", controllers.place, text, suspects, evidence, ALL_BACK, advice)
+    """Report controllers of a lower epoch than a group has seen, whatever the numbers of their changes."""
+    if not (stages := _possible_stages(groups[0])):
+        return
+    epoch = max(stage.epoch for stage in stages)
+    ahead = []
+    for gid, group in groups.items():
+        if any(log.facts.epoch > epoch for log in group.logs):
+            ahead.append(gid)
+    if ahead:
+        yield cluster_text.controllers_before_rebuild(groups[0], ahead)
 
 
 def repair_notes(known: InForce | None, place: str) -> Iterator[Finding]:
-    """The rebuilds, recoveries and restores."""
+    """Yield a note for each rebuild, recovery and restore."""
     if known is not None:
         for kind, num, text in known.stage.repairs:
-            yield Finding("note", cast("Kind", kind), place, f"configuration {num}: {safe(text)}")
+            yield cluster_text.repair(place, kind, num, text)
 
 
 def frozen(groups: Mapping[int, Group], known: InForce) -> set[int]:
-    """The shards that the running change has frozen, and that no stored state serves elsewhere."""
-    stage = known.stage
-    records = [one for group in groups.values() for one in _stored(group).items() if one[1].num > stage.current]
+    """Return the shards that the running change has frozen, and that no stored state serves elsewhere."""
+    records: list[tuple[int, Shard]] = []
+    for group in groups.values():
+        records += [(shard, record) for shard, record in _stored(group).items() if record.num > known.stage.current]
     served = {shard for shard, record in records if record.state == "serving"}
     return {shard for shard, record in records if record.state == "frozen"} - served
 
@@ -158,46 +158,40 @@ def left_frozen(group: Group, known: InForce) -> set[int]:
 
 
 def has_a_stray_copy(group: Group, known: InForce) -> bool:
-    """Whether the group may have served a shard that the configurations did not leave to it, or has had it taken away."""
-    stage, peers = known.stage, [log.facts for log in group.logs]
-    left = {(shard, num) for num, shard, old, _ in known.changes if old == group.gid}
-    for shard, owner in enumerate(stage.owners):
-        num, whole = _reached(peers, shard)
+    """Tell whether the group may have served a shard that the configurations did not leave to it, or had one revoked."""
+    peers = [log.facts for log in group.logs]
+    handed_over = {(shard, num) for num, shard, source, _ in known.changes if source == group.gid}
+    for shard, owner in enumerate(known.stage.owners):
+        if group.gid in (0, owner):  # the controllers have no shards, and the owner's copy is the right one
+            continue
+        num, is_past_copying = _reached(peers, shard)
         record = _stored(group).get(shard)
-        is_served = record is None or record.num < num or record.state == "serving"
-        if (
-            group.gid
-            and owner != group.gid
-            and whole
-            and is_served
-            and num <= stage.current
-            and (shard, num) not in left
-        ):
+        is_only_in_log = record is None or record.num < num  # so no stored state shows what the step has left
+        is_serving = record is not None and record.state == "serving"
+        may_have_served = is_past_copying and (is_only_in_log or is_serving)
+        # The step belongs to a change that still runs, or it gave the shard away.
+        is_ordinary_move = num > known.stage.current or (shard, num) in handed_over
+        if may_have_served and not is_ordinary_move:
             return True
     return any(facts.revokes for facts in peers)
 
 
 def change_notes(groups: Mapping[int, Group], known: InForce | None) -> Iterator[Finding]:
-    """The last change, if it is unfinished or was cancelled."""
+    """Yield a note on the last change, if it is unfinished or was cancelled."""
     if known is None:
         return
-    stage, place = known.stage, groups[0].place
+    stage = known.stage
     if stage.posted > stage.current:
-        evidence = []
-        for gid, group in sorted(groups.items()):
-            states: dict[str, list[int]] = {}
-            for shard, record in _stored(group).items():
-                if record.num == stage.posted:
-                    states.setdefault(record.state, []).append(shard)
-            evidence += [
-                f"in the stored state of group {gid}: {named('shard', some)} {state}" for state, some in states.items()
-            ]
-        moves = f": it moves {named('shard', stage.open)}" if stage.open else ""
-        text = f"change {stage.posted} is {'cancelled, but not over' if stage.cancelled else 'not finished'}{moves}"
-        advice = "Nothing is lost. The controllers finish it when all groups run: see `shardkv ctrl status --dir DIR`."
-        advice *= not stage.retired & stage.groups.keys()  # a recovery waits for the operator
-        yield Finding("note", "unfinished-change", place, text, (), tuple(evidence), advice=advice)
-    elif stage.cancelled or stage.open:
-        stayed = f": {named('shard', stage.open)} did not move" if stage.open else ", after all its shards had moved"
-        advice = "`shardkv inspect config-history DIR` shows when. The note stays until the next change."
-        yield Finding("note", "cancelled-change", place, f"change {stage.posted} was cancelled{stayed}", advice=advice)
+        yield cluster_text.unfinished_change(groups[0].place, stage, _progress(groups, stage.posted))
+    elif stage.cancelled or stage.open:  # a change that is over without all its moves was cancelled, too
+        yield cluster_text.cancelled_change(groups[0].place, stage)
+
+
+def _progress(groups: Mapping[int, Group], num: int) -> dict[tuple[int, str], list[int]]:
+    """Return the shards whose last stored step is of change `num`, by group and state."""
+    shards: dict[tuple[int, str], list[int]] = {}
+    for gid, group in sorted(groups.items()):
+        for shard, record in _stored(group).items():
+            if record.num == num:
+                shards.setdefault((gid, record.state), []).append(shard)
+    return shards
