@@ -87,6 +87,6 @@ class Verdict:
 
 
 def listed(names: Iterable[object], word: str = "and") -> str:
-    """Words as in a sentence: "a, b and c"."""
+    """Join words as in a sentence: "a, b and c"."""
     *first, last = [*map(str, names)] or [""]
     return f"{', '.join(first)} {word} {last}" if first else last
