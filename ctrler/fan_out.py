@@ -17,7 +17,10 @@ BATCHES_MAX = 16
 
 
 async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Run `work` for all items concurrently. Any exception cancels the others, and is raised in an exception group."""
+    """Run `work` for all items concurrently, and wait until all have ended.
+
+    `work` must handle the errors that it expects: any exception cancels the others, and is raised in an exception group.
+    """
     async with trio.open_nursery() as nursery:
         for item in items:
             nursery.start_soon(work, item)

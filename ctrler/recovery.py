@@ -268,7 +268,7 @@ async def _serve_again(controller: Controller, group: ShardGroup, shards: Collec
     records = (await holdings(group)).shards
     for shard in sorted(shards):
         record = records.get(shard)
-        # Since the operator's program looked, the cleanup may have deleted the copy, or an earlier try may have kept it.
+        # The cleanup may have deleted the copy meanwhile. A served one is fine: an earlier try may have kept it.
         if record is None or record.state not in (State.FROZEN, State.SERVING):
             raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
         await skip_versions(group, shard, num)  # the lost group may have used the next versions for other values

@@ -56,6 +56,8 @@ class NodeSnapshots:
     def send_to(self, peer: PeerId, nursery: trio.Nursery) -> None:
         """Start a task in `nursery` that sends `peer` a snapshot, or tell the core that this is not possible now.
 
+        The core then asks again when it next hears from the peer.
+
         One snapshot to a voter and one to a learner can be under way at the same time, because a majority may need a voter,
         which must not wait for a learner. Cancelling the learner's snapshot instead would not do: a voter that asks again
         and again would keep out the learner that is to replace it.

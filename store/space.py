@@ -81,9 +81,8 @@ def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     (`Writer.missing_bytes`)."""
     if not missing_bytes and not any(space.alarm for space in spaces):
         return ""
-    disk_left = min(
-        space.disk_free_bytes - space.freed_bytes for space in spaces
-    )  # without free pages inside the files
+    # Free pages inside the files do not count here.
+    disk_left = min(space.disk_free_bytes - space.freed_bytes for space in spaces)
     map_left = min(space.map_free_bytes for space in spaces)
     wanted = max(space.wanted_bytes for space in spaces)
     if missing_bytes:

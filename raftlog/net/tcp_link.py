@@ -124,9 +124,8 @@ async def dial(
     proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`.
 
     `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_S`, too."""
-    if (
-        token is not None and token.second
-    ):  # the cluster's secret is changing, and the server may know only one of the two
+    if token is not None and token.second:
+        # The cluster's secret is changing, and the server may know only one of the two.
         try:
             return await dial(address, hello, replace(token, second=b""), ips)
         except HandshakeRefused as refused:
