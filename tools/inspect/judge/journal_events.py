@@ -71,6 +71,7 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
     elections = election_reasons(run, trace.head.peer)
     is_candidate = False
     resumed_ms = -AT_ONCE_MS
+    # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one counts.
     superseded = [line for line in run if numbers_in(line["name"], CAUGHT_UP)][:-1]
     for number, line in enumerate(run):
         name = line["name"]

@@ -472,6 +472,7 @@ class _Search:
 
     def _origin(self, stretch: Stretch) -> Origin | None:
         """Return the first recovery of the shard after this stretch, if its group was given up."""
+        # A frozen copy may have gone on at another group, so a later recovery does not show where it parted from the line.
         if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
             return None
         for _, num, text in self.stage.repairs:

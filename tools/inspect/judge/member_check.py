@@ -193,9 +193,8 @@ def _newest_incarnations(
 ) -> dict[str, tuple[int, str]]:
     """Return the greatest known incarnation for each peer's name, with the source that says so."""
     claims: list[tuple[str, int, str]] = []
-    if all(
-        folder.cluster == cluster for folder in folders
-    ):  # another cluster's file has the same names for other peers
+    # Another cluster's file has the same names for other peers.
+    if all(folder.cluster == cluster for folder in folders):
         for folder in folders:
             claims += [(name, number, MANIFEST_FILE) for name, number in folder.incarnations.items()]
     for disk, owner in owned:

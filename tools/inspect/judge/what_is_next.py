@@ -160,9 +160,8 @@ def _blocking(members: Members) -> Iterator[str]:
 def _has_certain_members(group: Group) -> bool:
     """Tell whether the logs of all members are at hand, so that none can know of other voters."""
     newest = group.newest
-    if (
-        newest is None or group.size <= 1
-    ):  # a log that was cut may name much older members: a lone voter is not believed
+    # A log that was cut may name much older members, so a lone voter is not believed.
+    if newest is None or group.size <= 1:
         return False
     # Even a learner may know of a promotion that the others lack.
     learners = {peer for peer, _ in newest.facts.last_learners or ()}

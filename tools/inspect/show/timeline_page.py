@@ -183,10 +183,8 @@ def _lost_leaders(shown: Sequence[Event]) -> str:
             fates[event.peer, event.term] = _DEPOSED[event.cause]
         elif event.kind == "pause" or event.cause == NO_MAJORITY:
             fates.setdefault((event.peer, event.term), "was paused" if event.kind == "pause" else _ALONE)
-        elif (
-            event.kind == "stop" and fates.get((event.peer, event.term)) == _ALONE
-        ):  # the whole group was being stopped
-            del fates[event.peer, event.term]
+        elif event.kind == "stop" and fates.get((event.peer, event.term)) == _ALONE:
+            del fates[event.peer, event.term]  # the whole group was being stopped
     sentences = [f"{peer}, the leader of term {term}, {what}. " for (peer, term), what in fates.items()]
     earlier = len(sentences) - EXPLAINED_MAX
     more = f"The list of events has {earlier} more such leaders. " if earlier > 0 else ""
