@@ -64,10 +64,12 @@ class ClusterLog:
         `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
         """
         groups = self._groups_to_read(wanted)
+        # `_completed` needs a readable peer, and there may be none.
         if groups:
             wanted = self._completed(wanted)
         with ExitStack() as stack:
-            in_memory = wanted["tail"] is not None  # those entries are there anyway
+            # `_group` holds a tail in memory anyway.
+            in_memory = wanted["tail"] is not None
             files = [
                 StringIO() if in_memory else stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in groups
             ]
@@ -108,6 +110,7 @@ class ClusterLog:
     def _group(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
         """Yield the entries of one group in order. Then report the peers that could not be read."""
         for place, head in heads.items():
+            # A single configuration server runs without Raft.
             if head.store == "kvsrv":
                 self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
         logs = {self._labels[place]: place for place in heads}
@@ -117,6 +120,7 @@ class ClusterLog:
         self.histories[gid] = history
         self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
         self.limits += history.gaps()
+        # The controllers, group 0, have no shards.
         options = wanted | ({} if gid else {"shards": None})
         shares: list[Iterable[tuple[Row, Run]]] = []
         tail_indexes: list[int] = []
@@ -142,8 +146,11 @@ class ClusterLog:
         """Yield the wanted entries of consecutive `runs` from one peer, each with its run. Add damage to `problems`."""
         first = max(wanted["first"], runs[0].first)
         last = runs[-1].last if wanted["last"] is None else min(wanted["last"], runs[-1].last)
+        # An empty log has no first entry.
         first_in_log = self._heads[place].first
         begins_before_log = not first_in_log or first < first_in_log.index
+        # A peer may keep compacted entries that another log still has, so their run is not KEPT. But a running peer is
+        # asked for its past only if there is no other way: one of an older release fails on that option.
         needs_past = any(run.term == KEPT for run in runs) or (not is_address(place) and begins_before_log)
         if first > last:
             return
@@ -152,6 +159,7 @@ class ClusterLog:
         try:
             for block in log_lines(place, form, **options):
                 done = block["through"]
+                # A running peer may have compacted since the logs were compared.
                 if block["first"] > first and wanted["tail"] is None:
                     self.limits.append(f"{place} has compacted entries {first}..{block['first'] - 1} just now")
                     first = block["first"]
@@ -162,7 +170,8 @@ class ClusterLog:
                         yield row, run
         except Unreadable as error:
             problems.setdefault(place, error)
-            if form == "page" and wanted["outcomes"]:  # the log may be readable without the state
+            # Outcomes need the state. The log may be readable without it, so the page gets the rest without them.
+            if form == "page" and wanted["outcomes"]:
                 yield from self._read(place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems)
 
 

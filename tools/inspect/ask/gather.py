@@ -37,8 +37,10 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
         batch_end = len(disks) + len(batch)
         digests = Digests()
         try:
+            # "all" adds the digests of the entries, which take time and only serve to compare peers.
             for answer in ask("verify", *batch, compared="all" if len(places) > 1 else "alone"):
-                if answer.get("first") is not None:  # a running peer may be checked again
+                # Only the first part of the digests has an index. They begin anew if a running peer is checked again.
+                if answer.get("first") is not None:
                     digests = Digests()
                 if "digests" in answer:
                     digests.add(answer["first"] or digests.last + 1, answer["digests"])
@@ -47,17 +49,22 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
                     place = places[len(disks)]
                     disks.append(_disk(place, labels[place], answer, digests))
                     digests = Digests()
+                # Reports of progress have "done" and "total". A place's last answer has neither.
                 if "total" in answer or place_is_done:
                     part = min(STEPS, STEPS * answer.get("done", 0) // (answer.get("total") or 1))
                     progress(STEPS * len(disks) + part, STEPS * len(places))
         except Unreadable as error:
             # Only the place that was being read is to blame. The next batch begins after it.
+            # If all places have answered before the error, none is to blame.
             if len(disks) < batch_end:
                 failed = places[len(disks)]
+                # UNREACHABLE means that the disk was not opened, so it may be intact.
                 disks.append(Disk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
     for disk in disks:
-        if disk.facts is None and disk.problems and len(disks) > 1:  # its log may be the only proof of a loss
+        # A damaged disk has given no facts. But beside other disks, its log may be the only proof of a loss.
+        if disk.facts is None and disk.problems and len(disks) > 1:
             disk.owner, disk.facts = _surveyed(disk, with_state=False)
+        # Until `read_again` renews it, the first reading is also the latest.
         disk.later = disk.facts
     return disks
 

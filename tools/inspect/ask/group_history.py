@@ -114,15 +114,18 @@ class GroupHistory:
         """Compare the compacted entries (first, last) of these peers. They are many, so decode them only if checksums
         differ.
         """
+        # Peers give no checksums over the network.
         local = [name for name in kept if not is_address(self.places[name])]
         last_kept = max((last for _, last in kept.values()), default=0)
         # A checksum covers the entries between two edges. So each peer has all of them, or is not compared there.
         starts = {first for first, _ in kept.values() if first <= last_kept}
+        # Logs may rightly differ after their commit index.
         ends = {min(log.commit, last_kept) + 1 for log in self.shapes.values()}
         edges = sorted(starts | ends)
         if len(local) < 2 or len(edges) < 2:
             return
         if not self._differ(local, edges):
+            # A peer without any checksums could not be read, so it has not agreed.
             self._unread = {name for name in local if not self._sums(name, tuple(edges))}
             return
         self._unread = set(local)
@@ -130,7 +133,8 @@ class GroupHistory:
             with suppress(Unreadable):
                 self.traces[name] = trace = read_trace(self.places[name], compared="all")
                 self._unread.discard(name)
-                if not trace.head.installing:  # otherwise its next start may drop this log
+                # A peer that installs a snapshot still has its old log, which may never have been committed.
+                if not trace.head.installing:
                     committed = self.read[name][0] if name in self.read else trace.durable
                     self.read[name] = committed, trace.digests
 
@@ -235,6 +239,7 @@ class GroupHistory:
             for name, runs in runs_by_peer.items():
                 begun = bisect_right(runs, first, key=itemgetter("first"))
                 if begun and first <= runs[begun - 1]["last"]:
+                    # The term is not enough: copies of a group that ran apart count the same terms.
                     term_and_digest = runs[begun - 1]["term"], traces[name].digests.read(first, first)
                     sides.setdefault(term_and_digest, []).append(name)
             yield first, end - 1, [Run(first, end - 1, term, tuple(names)) for (term, _), names in sides.items()]

@@ -135,6 +135,7 @@ def _read(file: Path, lines: list[str]) -> LastWords:
             began_ms = time_ms
             running = True
         elif kind == "leader":
+            # A peer stores its term before it leads, so its next start must find at least this one.
             term = _number(event, "term")
         elif kind == "error":
             deaths.append(Death(time_ms, _one_line(str(event.get("text"))), running))
@@ -143,6 +144,7 @@ def _read(file: Path, lines: list[str]) -> LastWords:
             alive_ms = time_ms
         if kind in ("imported", "error", "stopped"):
             running = False
+        # The added event is no sign of life.
         if kind != "end":
             dead = kind == "error"
     return LastWords(file, boot, term, began_ms, tuple(deaths), dead, tuple(relapses))

@@ -163,6 +163,7 @@ class _Directories:
             if disks[first].cluster != disk.cluster:
                 fail(f"{first} and {place} belong to different clusters: give the peers of one", USAGE)
         self._unread += [f"{path} is missing or empty" for path in scope.lost]
+        # Old disks of replaced and removed peers, and further folders with peers.
         if others := [*scope.aside, *scope.beside]:
             self._unread.append(f"not read, unless you name them: {', '.join(map(str, others))}")
         if not disks:
@@ -186,6 +187,7 @@ class _Directories:
         missing = {shard: copy.gid for shard, copy in chosen.items() if isinstance(copy, Missing)}
         self._refuse(missing)
         copies = {shard: copy for shard, copy in chosen.items() if isinstance(copy, ShardAt)}
+        # `_refuse` has passed, so every shard belongs to a group that the user has left out.
         if not copies:
             fail("--without: no shard is left to back up", USAGE)
 
@@ -195,6 +197,7 @@ class _Directories:
         if at_ms is not None and at_ms > end_ms:
             cluster.limits.append(f"the disks end at {iso(end_ms)}, so they prove nothing about {iso(at_ms)}")
         self._add_remarks_of_groups(cluster)
+        # A chosen time may cut a mass delete or load in two.
         if at_ms:
             cluster.notes += self._mass_write_notes(at_ms)
         if self._is_for_backup:
@@ -203,12 +206,14 @@ class _Directories:
 
     @property
     def _is_for_backup(self) -> bool:
+        # Only a backup applies the entries that are not known to be committed.
         return self._question.with_undecided
 
     def _read_groups(self, shards: Sequence[int]) -> None:
         for gid, group in self._groups.items():
             if gid in self._without:
                 continue
+            # `nums` has each shard that the disk's state or log mentions.
             if any(disk.nums.keys() & shards for disk in group.disks.values()):
                 group.read()
             else:  # it has never had these shards
@@ -216,6 +221,7 @@ class _Directories:
 
     def _add_remarks_of_groups(self, cluster: ClusterAt) -> None:
         """Add the problems of all groups, and the limits and notes of those on which the answer depends."""
+        # A move's target counts too: only it shows that the frozen copy was still current.
         involved = {gid for copy in cluster.copies.values() for gid in (copy.gid, copy.target)}
         # An owner counts even without a copy: its disk may lag.
         involved |= {gid for shard, gid in enumerate(self._controllers.owners) if shard in cluster.copies}
@@ -266,6 +272,7 @@ class _Directories:
         if not reasons:
             reasons.append("none of these disks has a copy: give the directories of all groups")
         reasons += self._unread
+        # If a later time can save all shards, do not advise giving some up.
         if self._is_for_backup and not later_times:
             options = " ".join(f"--without {gid}" for gid in sorted(holders)) or "--without GID"
             reasons.append(f"{options} saves the other shards")
@@ -273,11 +280,15 @@ class _Directories:
 
     def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupDisks]) -> list[int]:
         """Return times from the latest of which these shards can be read, or none if that is not known."""
+        # A group has `earliest_ms` only if the time lies before its window.
         window_starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
+        # There are first owners only if the time lies before the oldest configuration. Their times are known only if all
+        # of them were given.
         first_owners = {gid for shard, gid in enumerate(self._controllers.first_owners) if shard in shards}
         if first_owners and first_owners <= self._groups.keys():
             # A group that got the shards later does not limit a time before the first configuration.
             of_first_owners = [window_starts[gid] for gid in first_owners & window_starts.keys()]
+            # If no window is in the way, the shards had not arrived yet. The other windows are the last resort.
             return of_first_owners or self._next_installs(shards) or list(window_starts.values())
         return list(window_starts.values()) or self._next_installs(shards)
 

@@ -34,8 +34,10 @@ def _rank(copy: ShardAt) -> tuple[int, int]:
 
 def copy_of(shard: int, groups: Mapping[int, GroupDisks], controllers: Controllers) -> ShardAt | Missing:
     """Return the copy of a shard that counts, or the group that should have it. Raises `Unreadable`."""
+    # None: no controller says who owned the shard then. NOBODY, which is 0: they say that no group did.
     owner = controllers.owners[shard] if controllers.owners else None
     records = [group.shards[shard] for group in groups.values() if shard in group.shards]
+    # A source's record keeps its target after the rows are deleted, so it still shows where they went.
     served_or_sent = (record for record in records if record.state == State.SERVING or record.target is not None)
     copy = max(served_or_sent, key=_rank, default=None)
     if copy is None:  # a shard that no group owns is empty, not missing
@@ -43,6 +45,7 @@ def copy_of(shard: int, groups: Mapping[int, GroupDisks], controllers: Controlle
     # Only a copy from a later change than the controllers' can overrule their owner.
     if owner and not _was_read(owner, groups) and copy.num <= controllers.num:
         return Missing(owner)
+    # The shard is not on its way to another group.
     if copy.target is None or copy.target == NOBODY:
         return _unless_outdated(copy, groups, owner)
 
@@ -50,8 +53,11 @@ def copy_of(shard: int, groups: Mapping[int, GroupDisks], controllers: Controlle
     if not _was_read(copy.target, groups):
         return Missing(copy.target)
     target = groups[copy.target]
+    # If the target knows a later change, the shard has moved on from there. But if the source is still the owner, it has
+    # not left.
     if target.shards.get(shard, copy).num > copy.num and owner != copy.gid:
-        return Missing(owner)  # it has moved on from there
+        return Missing(owner)
+    # A frozen copy still has its rows, and a deleted one has none.
     return copy if copy.state == State.FROZEN else _handed_over(copy, groups[copy.gid], target)
 
 
@@ -62,6 +68,7 @@ def _was_read(gid: int, groups: Mapping[int, GroupDisks]) -> bool:
 def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int | None) -> ShardAt | Missing:
     """Return a copy that shows no move, unless the shard may have gone to a group that could not be read."""
     holder = groups[copy.gid]
+    # Its disks may lack a move, unless they have a commit after the time (`passed`), or half of its voters were read.
     holder_may_lag = holder.found and not holder.found.passed and not holder.sees_every_commit
     if owner is None or holder_may_lag:
         for gid, group in groups.items():

@@ -64,17 +64,21 @@ def peer_history(
     head["peer"] = label or head["peer"]
     _complete_operations(rows, peer, head["peer"])
 
+    # `get` may take a text with escapes for the binary key that is shown so. The history is of the literal key.
     if not question.in_hex and key_meant(question.key) != question.key:
-        options["exact"] = True  # and not the binary key that is shown like this text
+        options["exact"] = True
     options |= peer.options(question.shards, through_log=True)
     now = None
+    # `stopped_at` is the index from which the replay was left to the twin, or None. `get` would replay that again.
     twin_knows_now = twin and twin.now and end["stopped_at"]
     if not twin_knows_now:
         now = maybe("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits
 
+    # The stored commit index lags. The peers beside it may prove more, even beyond the entries in this answer.
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
     unknown = end.get("unknown", head["first"] - 1)  # a peer before 0.7.0 does not tell
     history = KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"], unknown)
+    # An older peer does not tell this either. Then no replica relies on its replay.
     history.replays_from = end.get("replays_from", head["last"] + 1)
     if twin and end["stopped_at"]:
         _borrow(history, twin, end["stopped_at"])

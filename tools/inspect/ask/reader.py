@@ -86,6 +86,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             if warning := answer.pop("warning", ""):
                 warn(warning)
             cut_off = answer.pop("cut_off", cut_off)
+            # A running peer answers in the form of its own release.
             yield answer if module == "verbs" else old_peers.answer(verb, answer)
     finally:
         answer_pipe.close()  # first, or a process with more to write would never end
@@ -100,6 +101,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             if _starts(place) != before:  # it may have overwritten the pages that were being read
                 raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
         raise Unreadable(places[0], *why_killed(-code))
+    # UNREACHABLE is no crash: the process says why in an "error" line.
     if code not in (0, UNREACHABLE) or not line_is_whole:
         raise Unreadable(places[0], *why_failed(complaints[-1] if complaints else f"exit code {code}"))
     if cut_off:
@@ -163,6 +165,7 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
     Several processes read a long log, each its share of the blocks. The first one says how many are useful. The others
     are started when their first block is due, so the first lines appear as soon as with one process.
     """
+    # A limit and a tail count entries over the whole log, which a reader of one share cannot do.
     needs_one_reader = wanted.get("limit") or wanted.get("tail") or is_address(place)
     answers: list[Generator[Row, None, None]] = []
     with ExitStack() as stack:
@@ -181,6 +184,7 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
                 yield block | heading
                 if not block["more"]:  # the next reader's turn
                     break
+            # The reader whose turn it is has no block left, so the log has ended.
             if block is None:
                 break
         for answer in answers:

@@ -147,6 +147,7 @@ def list_runs(
     watched = None if key is None else key.hex()
     options = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
     with ExitStack() as stack:
+        # Each group has one file for its batches, and one for its single writes.
         files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
         for number, (gid, group) in enumerate(sorted(groups.items())):
             of_group = part_of(progress, number, len(groups))
@@ -171,12 +172,14 @@ def _read_group(
     `options` are arguments for `read.write_counts.write_counts`. What cannot be read is noted in `listing`. The peer
     that reaches back furthest is read first, and the others add only later entries, so each entry counts once.
     """
+    # None of its logs can be read.
     if not (shapes := group.shapes):
         return None
     newest = max(shapes.values(), key=attrgetter("last"))
     committed = group.commitment().last.index
     done = 0
     complete_after: int | None = None
+    # A quick look saves the time to ask each peer how far back it reaches.
     for place, last in _sources(group, whole_past=not options["around"]):
         if last <= done:
             continue
@@ -187,18 +190,22 @@ def _read_group(
                 if "rows" in page:
                     _spool(page["rows"], files)
                     continue
+                # The last page has the range that was counted. The writes are complete only since the latest gap.
                 follows_a_gap = page["start"] > done
                 if follows_a_gap or not done:
                     complete_after = page["start_ms"]
                 done = page["end"]
         except Unreadable as error:
             listing.limits.append(error.message)
+            # UNREACHABLE is a disk out of reach, which may be intact.
             listing.damaged |= error.exit_code != UNREACHABLE
 
     voters = len(newest.voters)
+    # A recovering or forming peer may lack committed entries, so it does not count.
     read = len({shape.peer for shape in shapes.values() if shape.counts} & dict(newest.voters).keys())
     if 2 * read < voters:  # the others are a majority, and can commit alone
         listing.limits.append(f"the newest writes of group {group.gid}: only {read} of {voters} voters were read")
+    # The newest log is read to its end, which may have acknowledged writes that no disk proves committed.
     if done > committed:
         listing.limits.append(f"whether group {group.gid} committed its entries after {committed}: they are counted")
     if done < newest.last.index:  # the newest writes are missing
@@ -222,6 +229,7 @@ def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[
     for name in reading_order(held):
         shape = shapes[name]
         is_newest = all(other.last <= shape.last for other in shapes.values())
+        # The uncommitted end of an older log may have been overruled.
         yield group.places[name], shape.last.index if is_newest else group.commitment().through(shape)
 
 

@@ -102,6 +102,7 @@ class _Search:
         """Add what one given path stands for."""
         peers = _peers_in(path)
         machines = [] if _is_peer(path) else list(_machines(path, DEPTH))
+        # A `cluster.toml` alone is enough: all directories of its peers may be lost.
         is_cluster = peers or machines or (not _is_peer(path) and os.access(path / MANIFEST_FILE, os.F_OK))
         if not is_cluster:
             data = path.with_suffix("") if path.suffix == ".toml" else path
@@ -117,6 +118,7 @@ class _Search:
         self.folders += folders
 
         present = self._sort_out(peers, folders)
+        # A cluster with only lost disks is reported as that, and not as a wrong path.
         if present or self.lost:
             self.places |= dict.fromkeys(present)
         else:  # the command will complain about it
@@ -144,6 +146,7 @@ class _Search:
             lost=tuple(self.lost),
             aside=tuple(disk for disk in _each_once(self.aside) if disk not in self.places),
             beside=tuple(folder for folder in self.beside if os.path.realpath(folder) not in read),
+            # The `cluster.toml` of a local cluster says who must be there. Elsewhere only the settings do.
             expected=dict(peer for folder in self.folders if not folder.local for peer in _expected(folder)),
             given=given,
         )
@@ -210,6 +213,7 @@ def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
     own_hosts = {host for (_, host), size in by_group_and_host.items() if size > 1}
     for peer in peers:
         runs_here = peer.is_alone or peer.host in own_hosts
+        # Only this folder was searched, so data that belongs elsewhere is not known to be missing.
         if peer.data.parent == folder.path and not _is_peer(peer.data) and runs_here:
             yield peer.data, (peer.name, peer.incarnation)
 
@@ -291,6 +295,7 @@ def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
         return _from_manifest(path, read_toml(path / MANIFEST_FILE))
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings
         group_sizes = Counter(name[0] for peer in inside if (name := split_name(peer.name)))
+        # A group's replicas run on different machines. So several in one folder, without settings, were gathered.
         are_gathered = max(group_sizes.values(), default=0) > 1 and not any(path.glob("*.toml"))
         return ClusterFolder(path, whole=are_gathered)
     except OSError as error:
@@ -307,8 +312,10 @@ def _from_manifest(path: Path, manifest: Mapping[str, Any]) -> ClusterFolder:
     removed = frozenset(gid for gid, group in groups.items() if not group.get("active", True))
     incarnations = {}
     for gid, group in groups.items():
+        # A group is in the file before its directories are made. "created" is set after that.
         must_be_here = local and group.get("created") and gid not in removed
         if must_be_here:
+            # Without "peers", they are numbered from 0.
             for peer, incarnation in zip(group.get("peers", count()), group["incarnations"], strict=False):
                 name = peer_name(gid, peer)
                 incarnations[name] = int(incarnation)
@@ -323,5 +330,6 @@ def _from_manifest(path: Path, manifest: Mapping[str, Any]) -> ClusterFolder:
         controllers={peer_name(0, peer): str(address) for peer, address in addresses},
         source=str(manifest.get("source", "")),
         highest=max(groups, default=0),
+        # After `ctrl renew`, the operator starts the controllers on their machines. "created" shows that they have run.
         unstarted=() if local or group_0.get("created") else tuple(map(int, group_0.get("incarnations", ()))),
     )

@@ -61,18 +61,24 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
 
     With `compared`, the trace has only entries and their digests: those of the "log", or "all". Raises `Unreadable`.
     """
+    # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
+    # entries (`kept`), or begins at entry 1.
     with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == 1))
     known = [(other.gid, other.first, other.durable) for other in with_whole_past]
+    # A running peer may be of an older release, which knows neither option.
     if is_address(place):
         answers = _sketch(place) if compared else ask("trace", place)
     else:
         answers = ask("trace", place, known=known, compared=compared)
     head = PeerSummary.from_row(next(answers))
     trace = PeerTrace(head, place=place)
+    # An empty log has no first entry, and begins after the last compacted one.
     trace.first = head.base.index + 1 if head.first is None else head.first.index
+    # The digests are read after the shape. In between, a running peer may replace uncommitted entries.
     trace.digests.read_later = True
     words = None if compared else last_words(place)
-    if words and place.name == trace.name:  # the log of events is found by the directory's name
+    # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
+    if words and place.name == trace.name:
         trace.deaths = words.deaths
     _fill(trace, answers)
     return trace

@@ -45,6 +45,7 @@ def log_browser(
 
     `hidden` are the options of `listing.log` that redact values, if any.
     """
+    # The last index is 0 if a peer has never had an entry, like a single configuration server.
     logs = {trace.place: trace for trace in traces if trace.head.last.index}
     if not logs:
         return None, {}
@@ -59,7 +60,9 @@ def log_browser(
     rest = {
         "limits": [*map(safe, [*limits, *log.limits]), f"values {values}", NOT_BY_KEY],
         "disks": [_disk(trace, traces) for trace in logs.values()],
+        # The script places events between the entries by their time, and 0 means that it is unknown.
         "events": [_event(event) for event in events if event.kind in STORY and event.time_ms],
+        # A configuration whose entry is not known to be committed may never have counted.
         "configs": [_config(config) for config in configs if config.committed],
     }
     packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(entries)}]]".encode())).decode()

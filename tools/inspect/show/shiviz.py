@@ -82,6 +82,7 @@ def _elections(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) ->
     gid = group[0].gid
     for trace in group:
         for node in hosts[trace.name]:
+            # Whom it has voted for, or follows. That peer's journal may be missing or too short: then there is no edge.
             other = "" if node.other is None else peer_name(gid, node.other)
             if node.kind == "vote":
                 asked = first.get((other, "candidate", node.term))
@@ -113,11 +114,13 @@ def _needed_votes(
             continue
         nodes = hosts[by_peer[peer].name] if peer in by_peer else []
         its_votes = [node for node in nodes if (node.kind, node.term, node.other) == vote_for_leader]
+        # A full journal drops its oldest lines. One that begins with a start is taken to be complete.
         journal_reaches_term = bool(nodes) and (nodes[0].term < leader.term or nodes[0].kind == "start")
         votes += its_votes
         if not its_votes and not journal_reaches_term:
             unknown += 1
     needed = len(voters) // 2  # besides the leader's own vote
+    # With a vote to spare, any one of them may have come after the election was won.
     return votes if len(votes) + unknown == needed else []
 
 
@@ -131,6 +134,7 @@ def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> l
             if was_in_its_log and isinstance(event, Members) and event.term < term:
                 changes.append(event)
     changes.sort(key=lambda change: change.index)
+    # Without a change, take the voters as of the log's base, or else those of the stored state.
     voters = changes[-1].voters if changes else trace.head.voters or trace.head.membership
     return [peer for peer, _ in voters]
 
@@ -173,6 +177,7 @@ def _moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) 
     by_step = _insert_steps(groups, hosts)
     for (step, shard, num), node in by_step.items():
         for earlier in _EARLIER[step]:
+            # "next" (posted) and "current" (in force) are the controllers' steps, which are listed under shard 0.
             before = by_step.get((earlier, 0 if earlier in ("next", "current") else shard, num))
             if before is not None:
                 node.after.append(before)
@@ -194,6 +199,7 @@ def _insert_steps(
             continue
         leaders = group.leaders
         for event, committed in group.told:
+            # An uncommitted step may never have happened, and one without a known leader has no host.
             if not isinstance(event, Move | ConfigRecord) or committed != "yes" or event.term not in leaders:
                 continue
             step, shard = (event.step, event.shard) if isinstance(event, Move) else (event.record, 0)
@@ -201,6 +207,7 @@ def _insert_steps(
             host = peer_name(group.gid, leaders[event.term])
             where = f"shard {shard}, configuration {event.num}" if group.gid else f"{event.num}"
             node = HostEvent(host, f"{clock(event.time_ms)} entry {event.index}: {step} {where}", "entry", event.term)
+            # Steps such as "chunk" have no edges. A repeat may come after later steps, so only the first entry counts.
             if step in _EARLIER and key not in steps and _append(hosts, host, event.term, node):
                 steps[key] = node
     return {(step, shard, num): node for (step, _, shard, num), node in steps.items()}

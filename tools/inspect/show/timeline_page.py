@@ -119,6 +119,7 @@ def page(
     if browser:
         hint += " Drag across the chart to list only the entries of that range."
     blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _lost_leaders(shown) + hint, timed=True)]
+    # The steps that a test's clients have told get their own lane and table, instead of rows among the events.
     if steps := [event for event in shown if event.kind == "client"]:
         lane, grid = _steps(steps, begin)
         lanes.append(lane)
@@ -158,6 +159,8 @@ def _drawn(events: Sequence[Event]) -> Iterator[Event]:
     elections = {(event.gid, event.term): event for event in events if event.kind == "leader"}
     for event in events:
         election = elections.get((event.gid, event.term), event)
+        # Only events from a journal have a `boot`. An election's entry has no time, so it is drawn at `place()`: the time
+        # by which it is sorted, or 0 if there is none.
         if event.kind == "leader" and not event.boot and event.place():
             # No journal has this election, only an entry. The leadership lasted at most until the next one.
             successors = (
@@ -165,6 +168,7 @@ def _drawn(events: Sequence[Event]) -> Iterator[Event]:
             )
             yield replace(event, time_ms=event.place(), until_ms=min(successors, default=None))
         elif event.time_ms:
+            # A change of members is an entry, which names only a peer. That peer may have led from an old disk.
             yield replace(event, peer=election.peer) if event.kind == "members" else event
 
 
@@ -204,6 +208,7 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
         for config, end_ms in zip(in_force, [*ends_ms, None], strict=False)
     ]
     for config in configs:
+        # A bar needs a known beginning. A cancelled change gets one even if no shard has moved.
         if config.posted_ms and (config.moves or config.cancelled):
             took = f" (in {span(config.in_force_ms - config.posted_ms)})" if config.in_force_ms else ""
             text = f"{config.num} is posted: {len(config.moves)} shards move{took}"
@@ -230,6 +235,7 @@ def _peers(
         members = _members(group) or {name: True for its_gid, name in sorted(configured) if its_gid == gid}
         for trace in group:
             is_member = members.get(peer_name(gid, trace.head.peer), True)
+            # The old disk of a removed peer already says so in its name.
             name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
             yield Lane(name, _life(events[trace.name], begin, end), group_name(gid))
         yield from _without_disk(gid, group, members, end)
@@ -270,11 +276,14 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
     role_changes = []
     for event in events:
         since, until = at(event.time_ms), at(event.until_ms)
-        if event.kind == "leader" and not event.boot:  # only its entry is left, which may be from an earlier disk
+        # No `boot`: no journal has this election. Only its entry is left, which may be from an earlier disk.
+        if event.kind == "leader" and not event.boot:
             text = f"was elected in term {event.term}; how long it led is unknown, because its journal is missing"
             bars.append(Span("unknown", since, until, text, f"term {event.term}, end unknown"))
         elif event.kind in ROLE_AFTER:
             role_changes.append((since, ROLE_AFTER[event.kind], event.term))
+        # Being deposed lasts until the peer learns of it, so it is a bar. A step-down has a sign only if the leader has
+        # missed its majority. A crash whose time is known is no interval, and gets a plain sign.
         if event.kind == "deposed":
             bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
         elif event.cause == NO_MAJORITY:
@@ -284,6 +293,7 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
             # started again, so its sign goes in the middle.
             missed = at(event.likely_until_ms or event.until_ms)
             bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "unknown"))
+            # It is set if another peer has missed this one.
             if event.likely_until_ms:
                 bars.append(Span("down", missed, until, "is probably down", "probably down"))
             marks.append(Span("crash", (since + missed) / 2, None, event.text))

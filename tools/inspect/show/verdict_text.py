@@ -22,10 +22,13 @@ def headline(verdict: Verdict) -> str:
     """Word the result in one line: the faults, then what has no service, what is unfinished, and what was given up."""
     kinds = {finding.kind for finding in verdict.findings}
     sentences = [_result(verdict, kinds)]
+    # "unfinished" is a step of an operator's procedure, and a fault once it is due. An "unfinished-change" of the
+    # configuration is normally finished by the controllers themselves.
     if any(finding.kind == "unfinished" and finding.severity == "fault" for finding in verdict.findings):
         sentences.append("An operation waits for you.")
     elif "unfinished-change" in kinds:
         sentences.append("A change is not finished.")
+    # These are only notes, so the result alone would hide them.
     reservations = (finding.text for finding in verdict.findings if finding.kind in ("not-served", "accepted-loss"))
     return " ".join([*sentences, *(f"{text[0].upper()}{text[1:]}." for text in reservations)])
 
@@ -36,12 +39,15 @@ def _result(verdict: Verdict, kinds: Container[str]) -> str:
         faults = counted(sum(finding.severity == "fault" for finding in verdict.findings), "fault")
         return f"{faults}. Look at {listed(verdict.suspects)}." if verdict.suspects else f"{faults}."
     if verdict.result == "partial":
+        # A place that could not be read has no group.
         any_read = any(peer.gid is not None for peer in verdict.peers)
         return "Not everything was checked. What was seen shows no fault." if any_read else "Nothing could be checked."
     if "accepted-loss" in kinds:  # it is no fault, but "no loss" would be false
         return "No fault."
+    # Only damage in past/ gets here. Anything else that is unreadable makes the result partial or faulty.
     if "unreadable" in kinds:
         return "Fine: the logs and states that were read show no loss. Some of the recent past is unreadable."
+    # The cluster's directory has further folders with peers, so not everything was seen.
     if "not-read" in kinds:
         return "Fine: the disks that were read show no loss."
     return "Fine: everything was seen and checked, and the disks show no loss."
@@ -59,6 +65,7 @@ def heading(verdict: Verdict) -> tuple[str, bool | None]:
 
 def what_was_seen(verdict: Verdict) -> str:
     """Say which places were read, and which of their entries were not compared."""
+    # A place that could not be read has no group.
     read = [peer for peer in verdict.peers if peer.gid is not None]
     # A folder of `shardkv.open` has neither a cluster nor a log.
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
@@ -120,6 +127,7 @@ def lines(verdict: Verdict) -> Iterator[str]:
         needs_space = bool(its_details)
     yield ""
     yield what_was_seen(verdict)
+    # None means that no journal was read. "0 crashes" would then claim too much.
     if any(peer.crashes is not None for peer in verdict.peers):
         yield _crashes({peer.name: peer.crashes for peer in verdict.peers if peer.crashes})
     if any(peer.last for peer in verdict.peers):  # without a log, the table would have no numbers

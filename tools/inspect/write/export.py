@@ -142,9 +142,11 @@ class ExportReader(FrameReader):
                     case b"R" if in_table is not None:  # a record: the length of its key, the key, the payload
                         key_end = 2 + int.from_bytes(body[:2], "big")
                         key = body[2:key_end]
+                        # The import appends records to LMDB, which needs ascending keys of a limited length.
                         if not last_key < key or len(key) > MAX_KEY_BYTES or len(body) < key_end:
                             raise CodecError(f"a record whose key does not follow the one before: {key!r:.40}")
                         # Refuse a record that would take too much memory to decode. An item has at least one byte.
+                        # A table of the state is named TABLE@SLOT. `find_end` raises if there are too many items.
                         if len(body) - key_end > ITEMS_MAX and table.partition("@")[0] in _CBOR_TABLES:
                             find_end(body, key_end, ITEMS_MAX)
                         in_table += 1
@@ -156,6 +158,7 @@ class ExportReader(FrameReader):
                             raise CodecError(f"the table has {in_table} records, its end says {said!r:.40}")
                         in_table = None
                     case b"Z" if in_table is None:  # the trailer
+                        # `_before` is the hash of all that precedes this frame.
                         if loads(body, ITEMS_MAX) != [len(self.tables), records, self._before.digest()]:
                             raise CodecError("the counts or the SHA-256 in the trailer are wrong")
                         break
@@ -435,11 +438,13 @@ def restore_peer(file: Path, directory: Path) -> Row:
     until `shardkv upgrade` makes a cluster of its folder. A folder of `shardkv.open` stays a folder."""
     with _opened(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
+    # A folder of `shardkv.open` has a cluster id of zeros.
     if (is_old := _is_old_export(file)) or not any(stamp.cluster):
         warning = f"{file} {NO_FLOOR if is_old else OF_FOLDER}"
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
     folder = directory.parent
     name = peer_name(stamp.gid, stamp.peer)
+    # `shardkv up` finds a peer's directory by that name.
     if directory.name != name:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
     manifest = _manifest_for(file, folder, stamp)
@@ -474,6 +479,7 @@ def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
         raise CannotOpen(
             f"{file} is from the cluster in {folder}: import it into another folder, or give --same-cluster"
         )
+    # The origin's name is the id of the cluster that the earlier exports came from.
     if manifest.origin.kind == "import" and manifest.origin.name != stamp.cluster.hex():
         raise CannotOpen(f"{file} does not fit the exports in {folder}: it is from another cluster")
     return manifest
@@ -517,14 +523,17 @@ def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> 
 
     gid, number = peer.stamp.gid, peer.stamp.peer
     members = _membership(view, peer.stamp)
+    # Without `created`, `shardkv up` would try to make new directories for the group.
     group = manifest.groups.get(gid) or GroupSpec((), (), created=True)
     # Exports of one group may differ about its members. Those that were imported stay, and those of this one come.
     known = {**dict(members.voters), **dict(members.learners), **group.incarnation_by_peer}
+    # A member that this peer knows as removed stays only if its directory was imported.
     known = {
         member: incarnation
         for member, incarnation in known.items()
         if not members.has_removed(member) or (folder / peer_name(gid, member)).exists()
     }
+    # Whatever the others say, the manifest must match this disk's stamp.
     known[number] = peer.stamp.incarnation
     used_ports = {int(text.rpartition(":")[2]) for other in manifest.groups.values() for text in other.addresses}
     ports = iter(free_ports(len(known), frozenset(used_ports)))

@@ -45,6 +45,7 @@ class _Peer(NamedTuple):
 def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
     """Compare these stopped peers, which are by gid. Raises `StoreError` and `CodecError`."""
     ends = {gid: _ends(paths) for gid, paths in directories.items()}
+    # Group 0 are the controllers. Their `stages` say which change is posted and which in force, the latest last.
     newest, certain = (peer.facts if peer and peer.facts.stages else None for peer in ends.pop(0, (None, None)))
     if newest is None or not newest.stages:  # without the controllers' records there is nothing to compare with
         return Fit("", 0, 0)
@@ -54,9 +55,11 @@ def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
     certainly_has = {gid: _shards(peer, shards) for gid, (_, peer) in ends.items() if peer}
     # The groups must have the steps of each change that may be in force.
     misfits = [*_old_groups(newest.changes, stage, {}, certainly_has)]
+    # While too few controllers are imported to elect one, nothing is certain about them.
     if certain is not None and certain.stages:
         # And whatever a group may have done, the controllers and the other groups must have the steps before it.
         misfits += _old_controllers(certain.changes, certain.stages[-1], happened)
+        # `required_steps` looks for a shard's source only among these keys, so each group needs one.
         misfits += _old_groups(
             certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has
         )
@@ -69,9 +72,11 @@ def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
     Each is None if there is no such peer.
     """
     peers = [_Peer(directory, Facts.from_row(survey(directory))) for directory in directories]
+    # A single configuration server has no log, and so no shape. It is its own quorum.
     peers.sort(key=lambda peer: ZERO if peer.facts.shape is None else peer.facts.shape.last)
     shape = peers[-1].facts.shape if peers else None
     quorum = 1 if shape is None else len(shape.voters) // 2 + 1
+    # A recovering or forming peer counts for no majority.
     voters = [peer for peer in peers if peer.facts.shape is None or peer.facts.shape.counts]
     # A candidate needs a quorum of logs that are no newer than its own.
     return _usable(peers[-1:]), _usable(voters[quorum - 1 : quorum])
@@ -79,6 +84,7 @@ def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
 
 def _usable(peers: Sequence[_Peer]) -> _Peer | None:
     """Return the first peer whose shards or configurations are known, if any."""
+    # Neither is known if the state cannot be used, or the log does not continue it.
     return next((peer for peer in peers if peer.facts.shards is not None or peer.facts.stages), None)
 
 

@@ -129,12 +129,14 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
     with ExitStack() as stack:
         # Only this block reads the peer's databases. The rest works on copies.
         with watching(paths.values()) as stopped:
+            # The peer has started since the check above.
             if not stopped:
                 raise Started(directory)
             # An older commit may have an older term and vote, with which the peer could vote twice.
             if unclear := _unclear_commit(paths["log"]):
                 raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
             page_damage = {kind: structure_findings(path) for kind, path in paths.items()}
+            # Unlike term and vote, a state can be filled again. So here an unclear commit is only a loss.
             unclear_state = _unclear_commit(paths["state"])
             halves = _halves(stack, paths, new.absolute().parent)
         survey = _survey(directory, halves)
@@ -239,14 +241,18 @@ def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
         slot = _or_none(lambda: read_slot(meta))
         survey = Survey(hard, _or_none(lambda: read_boot(txn)) or 0, base, applied, _or_none(lambda: read_intent(txn)))
         survey.clock = _or_none(lambda: read_clock(txn, survey.boot))
+        # The intent is the position of a snapshot that is being installed. If the state is already there, only the log's
+        # base is left to move, as the peer's next start would do.
         if survey.intent is not None and applied is not None and survey.intent[0] == applied[0]:
-            survey.base = survey.intent  # the next start of the peer would do the same
+            survey.base = survey.intent
     for half in halves.values():
         for table in half.engine.tables:
-            # The unused slot has at most a part of a snapshot, so damage in it loses nothing.
+            # A state has two sets of tables, NAME@0 and NAME@1, and `slot` says which is in use. The other has at most a
+            # part of a snapshot, so damage in it loses nothing.
             is_unused = half.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
             if not is_unused:
                 _walk(half, table, survey)
+    # The walk misses a record that is absent or cannot be decoded. A peer can do without boot, intent and clock.
     required = {"base": survey.base, "applied": survey.applied, "slot": slot}
     for name, value in required.items():
         if value is None:
@@ -281,6 +287,7 @@ def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
     """Add the next record of the log to the survey. Return what is wrong with it, or ""."""
     index = int.from_bytes(key, "big")
     survey.last = index
+    # The key shows how far the log went, even if the entry's term cannot be read.
     survey.last_id = None
     if payload is None:
         return "its checksum is wrong"
@@ -293,9 +300,11 @@ def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
     survey.last_id = at
     if survey.base is not None and index <= survey.base[0].index:
         return ""  # the installation of a snapshot was going to remove it
+    # In a Raft log, indexes have no gaps and terms never fall.
     follows_good = at.index == survey.good.index + 1 and at.term >= survey.good.term
     if follows_good:
         survey.good = at
+        # The good entries reach the state, so a cut can keep both.
         if survey.applied is not None and at == survey.applied[0]:
             survey.at_applied = True
         return ""
@@ -322,6 +331,7 @@ def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterat
     recovering = replace(hard, mode=Mode.RECOVERING, recover_to=to)
     if not halves["state"].bad and survey.applied is not None:
         yield _cut_plan(survey, survey.applied, recovering)
+    # Only a log that was never compacted, and has entries, can rebuild the state alone.
     if base is not None and base[0] == ZERO and not halves["log"].bad.get("entries") and survey.last:
         commit = min(hard.commit, survey.last)
         dropped = ["state/: the log fills it again"]
@@ -337,6 +347,7 @@ def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
         return ZERO
     stored = [record[0] for record in (survey.base, survey.applied) if record]
     index = max(survey.last, hard.commit, hard.recover_to.index, *(at.index for at in stored))
+    # If another record names an index after the last entry, the log may have lost its end.
     end_is_unknown = is_broken or index > survey.last > 0
     if end_is_unknown:  # the leader of a later term was elected without this peer's vote
         to = LogId(hard.term + 1, index)
@@ -344,6 +355,7 @@ def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
         to = survey.last_id
     else:  # no entry has a later term than the hard state
         to = LogId(hard.term, index)
+    # Never ask for less than an earlier, unfinished recovery did, or than the base and the state prove.
     to = max(to, hard.recover_to, *stored)
     return LogId(to.term, max(to.index, index))
 
@@ -356,6 +368,7 @@ def _cut_plan(survey: Survey, applied: tuple[LogId, Membership], recovering: Har
     else:  # the good entries do not reach the state, so an empty log begins there
         base = applied
         last = applied[0].index
+    # Compacted entries are committed, and the commit index must not point beyond the cut.
     commit = max(base[0].index, min(survey.hard.commit, last))
     dropped = [f"log/entries: those after {last}, up to {survey.last}"] if survey.last > last else []
     return RepairPlan("cut", base, last, True, replace(recovering, commit=commit), dropped)
