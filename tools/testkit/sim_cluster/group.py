@@ -378,6 +378,7 @@ class SimGroup:
             lambda: unused.pop() if unused else self._machine(),
             methods=methods_of(self._gid),
             make_service=make_service,
+            reopening=partial(self._world._reopening, host.name),
             opened=opened,
             ended=ended,
         )

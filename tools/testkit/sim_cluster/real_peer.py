@@ -8,6 +8,7 @@ simulated machine, so a power cut may take what was not synced.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from shardkv.store.directory import sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
+from shardkv.tools.testkit.sim_cluster.world import StartEnded
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
 
 
@@ -58,13 +60,14 @@ def start_real_peer(
     *,
     methods: Methods,
     make_service: MakeService,
+    reopening: Callable[[], AbstractContextManager[None]],
     opened: Callable[[RaftReplica, StateMachine, str], None],
     ended: Callable[[BaseException | None], None],
 ) -> None:
     """Start the process of a peer. Its disk is open on return; raises `StoreError` if it is refused.
 
     `opened` gets each of its replicas, with the state machine and the damage that has ended the one before. `ended` gets the
-    error with which the process ends by itself, or None.
+    error with which the process ends by itself, or None. Each replica after the first is made inside of `reopening`.
     """
 
     def make(**after: Any) -> RaftReplica:
@@ -75,10 +78,16 @@ def start_real_peer(
         opened(replica, own, after.get("damage", ""))
         return replica
 
+    def make_again(**after: Any) -> RaftReplica:
+        with reopening():
+            return make(**after)
+
     async def run(first: Replica) -> None:
         stop, error = on.stop, None
         try:
-            await run_replicas(make, lambda replica: host(replica, stop, make_service, methods), first)
+            await run_replicas(make_again, lambda replica: host(replica, stop, make_service, methods), first)
+        except* StartEnded:
+            on._crash_peer()
         except* StoreError as errors:
             error = leaves(errors)[0]
         if on.alive:  # the last step of a dead peer reaches nothing, so it may fail

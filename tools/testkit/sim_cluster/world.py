@@ -166,6 +166,17 @@ class SimWorld:
         while self._after_start:
             self._after_start.pop()()
 
+    @contextmanager
+    def _reopening(self, name: str) -> Iterator[None]:
+        """Mark a start inside of a peer's running process. A crash at one of its points raises `StartEnded`."""
+        before, self._starting = self._starting, name
+        try:
+            yield
+        finally:
+            self._starting = before
+            while self._after_start:  # not at once: the peer's own task is still on the stack
+                self.net.later(0.0, self._after_start.pop())
+
     def _after_crash(self, delay_s: float, act: Callable[[], None]) -> None:
         """Call `act` after a delay. With 0, that is as soon as the code of a peer that crashes now is off the stack."""
         if delay_s or self._starting is None:

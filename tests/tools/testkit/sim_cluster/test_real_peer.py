@@ -14,6 +14,7 @@ from shardkv.testing import SimpleMachine
 from shardkv.tools.legacy.sim import GroupClient as OldClient
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.group import start_group
+from shardkv.tools.testkit.sim_cluster.points import SimTrap, watching
 from shardkv.tools.testkit.sim_cluster.watch import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
@@ -81,6 +82,30 @@ def test_after_damage_the_process_goes_on_with_a_replica_that_is_watched_too() -
         await world._until(lambda: group.peers[0] is not old and group.peers[0].node.rsm.applied.index > 1, 0.05)
         assert group.peers[0].host is old.host and watch.latest[1, 0] is group.peers[0].node.core
         assert [peer for peer, _ in group._died] == [peer for peer, _ in group._repaired] == [0]
+
+    simulate(body, tcp=True, limit_s=30)
+
+
+@pytest.mark.parametrize(("point", "starts_recorded"), [("start.begin", 1), ("start.done", 2)])
+@pytest.mark.parametrize("down_s", [0, 0.5])
+def test_a_crash_while_it_reopens_its_disk_ends_the_peer(point: str, starts_recorded: int, down_s: float) -> None:
+    async def body(world: SimWorld) -> None:
+        group = start_group(world, KvMachine)
+        await group.wait_leader()
+        old, trap = group.peers[0], SimTrap(group, 0, point, 1)
+
+        def seen(peer: int, reached: str) -> None:
+            if reached == point and not trap.has_struck():
+                world._after_crash(down_s, group.start)  # as a sweep does
+            trap.seen(peer, reached)
+
+        with watching(group, seen):
+            old.node.fatal(CorruptRecord("meta", b"applied", "a bit has flipped"))
+            await trio.sleep(3)
+        new = group.peers[0]
+        assert new.host.alive and not old.host.alive
+        assert new.replica.boot == old.replica.boot + starts_recorded
+        assert new.node.rsm.applied.index > 1
 
     simulate(body, tcp=True, limit_s=30)
 
