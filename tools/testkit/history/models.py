@@ -113,6 +113,8 @@ class RegisterModel(Model):
                 first_seen[expected] = min(first_seen.get(expected, FOREVER), seen_at)
             elif op.result == "ok" and op.answer is not NOT_TOLD:
                 first_seen[op.answer] = min(first_seen.get(op.answer, FOREVER), op.end)
+            elif op.happened and op.answer is not NOT_TOLD:
+                first_seen.setdefault(op.answer, FOREVER)
         return writers, first_seen
 
 
@@ -228,6 +230,8 @@ class SetModel(Model):
                 encoded = replace(op, answer=self._state(op.answer or ()))
                 first_seen |= dict.fromkeys(_ones(encoded.answer & ~seen), op.end)
                 seen |= encoded.answer
+            elif op.op == "read" and op.happened and op.answer is not NOT_TOLD:
+                encoded = replace(op, result="ok", end=FOREVER, answer=self._state(op.answer or ()))
             pairs.append((encoded, op))
         return pairs, first_seen
 
@@ -270,17 +274,22 @@ class QueueModel(Model):
 
     def _part(self, op: Op) -> Any:
         """See `Model`."""
+        if _takes_unnamed_value(op) or _enqueues_null(op):
+            return IMPOSSIBLE
         value = op.value if op.op == "enqueue" else op.answer
         return NOT_TOLD if value in self.initial else value
 
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`. Each value leaves the queue as it came: if one left before another one, it also came before
         it. Without this the search would notice a wrong order of two values only when they leave."""
+        if None in self.initial or any(map(_enqueues_null, ops)):
+            return super()._sort_out(ops)  # the rules below take the answer null for an empty queue
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
-        # A dequeue can be matched with its enqueue only if the value is unique.
-        removed_by = {op.answer: op for op in ops if op.op == "dequeue" and op.result == "ok" and added[op.answer] == 1}
         without_unknown_enqueues = [op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened]
         plain = super()._sort_out(without_unknown_enqueues)
+        dequeues = [op for op, _, _ in plain.known if op.op == "dequeue" and op.result == "ok"]
+        # A dequeue can be matched with its enqueue only if the value is unique.
+        removed_by = {op.answer: op for op in dequeues if added[op.answer] == 1}
         stays, known = _known_enqueues(plain, added, removed_by)
         proven_stays, unknown = _unknown_enqueues(ops, added, removed_by)
         stays += proven_stays
@@ -305,9 +314,19 @@ class Stay(NamedTuple):
     out_end: float
 
 
+def _takes_unnamed_value(op: Op) -> bool:
+    """Return whether `op` is a dequeue that did happen, but whose answer is not recorded."""
+    return op.op == "dequeue" and op.answer is NOT_TOLD and (op.result == "ok" or bool(op.happened))
+
+
+def _enqueues_null(op: Op) -> bool:
+    return op.op == "enqueue" and op.value is None
+
+
 def _known_enqueues(plain: Sorted, added: Counter[Any], removed_by: Mapping[Any, Op]) -> tuple[list[Stay], list[Known]]:
     """Divide the known enqueues into those whose stay is known, and the others."""
-    all_dequeues_known = not any(ops[0].op == "dequeue" for ops in plain.unknown)
+    has_unknown_dequeue = any(ops[0].op == "dequeue" for ops in plain.unknown)
+    may_leave_unseen = has_unknown_dequeue or any(_takes_unnamed_value(one.op) for one in plain.known)
     stays: list[Stay] = []
     others: list[Known] = []
     for op, told, _ in plain.known:
@@ -316,8 +335,8 @@ def _known_enqueues(plain: Sorted, added: Counter[Any], removed_by: Mapping[Any,
         if op.value in removed_by:
             dequeue = removed_by[op.value]
             stays.append(Stay(op, told, dequeue.start, dequeue.end))
-        elif all_dequeues_known and added[op.value] == 1:
-            stays.append(Stay(op, told, FOREVER, FOREVER))  # no unknown dequeue can have taken it
+        elif not may_leave_unseen and added[op.value] == 1:
+            stays.append(Stay(op, told, FOREVER, FOREVER))  # no dequeue can have taken it
         else:
             others.append(Known(op, told, rank=FOREVER))
     return stays, others
@@ -329,13 +348,19 @@ def _unknown_enqueues(
     """Divide the unknown enqueues into stays that a dequeue proves, and classes that the search must try."""
     stays: list[Stay] = []
     classes: list[list[Op]] = []
+    unseen: list[Op] = []
     for op in ops:
         if op.op == "enqueue" and op.result == "maybe" and op.happened is None:
             if (dequeue := removed_by.get(op.value)) is not None:
                 done = replace(op, result="ok", end=max(op.start, dequeue.end))
                 stays.append(Stay(done, op, dequeue.start, dequeue.end))
-            elif added[op.value] > 1:  # a unique value that nobody dequeued explains nothing, and is dropped
+            elif added[op.value] > 1:
                 classes.append([op])
+            else:
+                unseen.append(op)
+    # A value that nobody has seen can only explain what a dequeue without an answer took, and any of them will do.
+    if unseen and any(map(_takes_unnamed_value, ops)):
+        classes.append(unseen)
     return stays, classes
 
 
@@ -384,7 +409,7 @@ def _dequeues_possible(stays: Sequence[Stay], added: Mapping[Any, int], left: Ma
             return not before or until[before - 1] <= op.end
         if added[op.answer] != 1 or op.answer not in came:
             return added[op.answer] > 0
-        return left[op.answer] is op and came[op.answer].start <= op.end
+        return left.get(op.answer) is op and came[op.answer].start <= op.end
 
     return possible
 

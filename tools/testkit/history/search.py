@@ -178,7 +178,7 @@ class Model:
     def _has_answer(self, op: Op) -> bool:
         """Return whether the outcome of an operation says something that could be wrong."""
         if op.result in ("maybe", "failed"):
-            return False
+            return bool(op.happened) and op.answer not in (NOT_TOLD, None)
         return op.result != "ok" or op.answer is not NOT_TOLD or (op.op == "get" and isinstance(op.value, bytes))
 
     def _from_file(self, op: Op) -> Op:
@@ -245,6 +245,7 @@ class Model:
         """Return the value that `op` concerns, if the object's values do not influence each other.
 
         A possible history stays possible without all operations of one value. `NOT_TOLD` marks an operation that must stay.
+        `IMPOSSIBLE` marks one that may concern any value, so that none can be left out.
         """
         return NOT_TOLD
 
@@ -547,10 +548,10 @@ class Conflict:
             there = {NOT_TOLD, *kept}
             return [op for op in self.ops if parts[op] in there]
 
-        if not values or not self._is_wrong(self.model, [], self.ops):
+        if not values or IMPOSSIBLE in values or not self._is_wrong(self.model, [], self.ops):
             return ()
         kept = fewest(values, lambda kept: self._is_wrong(self.model, [], only(kept)))
-        return tuple(op for op in only(kept) if op.result != "maybe")
+        return tuple(op for op in only(kept) if op.result != "maybe" or op.happened)
 
     def _facts(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
         """Return as few of `ops` as stay wrong when the other answers are taken back. `before` are further unknown ones."""

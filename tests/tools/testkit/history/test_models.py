@@ -143,6 +143,62 @@ def test_the_judges_decide_as_brute_force_does(kind: str) -> None:
     assert 40 < sum(verdicts) < 148
 
 
+def in_turn(*steps: tuple[str, dict[str, Any]]) -> list[Op]:
+    """Make operations that do not overlap, from their names and fields."""
+    return [
+        replace(Op("a", op, b"k", None, None, 2 * n, 2 * n + 1, "ok"), **more) for n, (op, more) in enumerate(steps)
+    ]
+
+
+@pytest.mark.parametrize("taken", [{}, {"answer": 1, "result": "maybe", "happened": True, "end": FOREVER}])
+def test_a_dequeue_without_an_answer_or_a_reply_takes_a_value(taken: dict[str, Any]) -> None:
+    ops = in_turn(("enqueue", {"value": 1}), ("dequeue", taken), ("dequeue", {"answer": None}))
+    assert judge(ops, QueueModel()).verdict == "ok"
+
+
+def test_a_dequeue_without_an_answer_is_not_blamed_for_another_mistake() -> None:
+    ops = in_turn(
+        ("dequeue", {"answer": 9}),
+        ("enqueue", {"value": 1}),
+        ("enqueue", {"value": 2}),
+        ("dequeue", {}),
+        ("dequeue", {"answer": 2}),
+    )
+    assert judge(ops, QueueModel()).failed[0].conflict == (ops[0],)
+
+
+@pytest.mark.parametrize(
+    ("kind", "write", "read", "answer"),
+    [("queue", "enqueue", "dequeue", 1), ("register", "write", "read", 1), ("set", "add", "read", (1,))],
+)
+def test_an_answer_that_was_found_out_later_is_checked_and_counted(
+    kind: str, write: str, read: str, answer: Any
+) -> None:
+    late = {"answer": answer, "result": "maybe", "happened": True}
+    for value, verdict in [(1, "ok"), (2, "illegal")]:
+        ops = in_turn((write, {"value": value, "result": "maybe"}), (read, late))
+        assert judge(ops, MODELS[kind]()).verdict == verdict
+        assert MODELS[kind]()._has_answer(ops[1])
+
+
+def test_queues_with_gaps_in_the_record_are_decided_as_by_brute_force() -> None:
+    """Answers are left out, outcomes are found out later, and null is a value."""
+    verdicts = []
+    for seed in range(600):
+        rng = random.Random(seed)
+        ops = made(rng, "queue", clients=2, count=9, maybe=0.25, first=rng.choice([0, 12]))
+        for i, op in enumerate(ops):
+            if op.op == "dequeue" and op.result == "ok" and rng.random() < 0.4:
+                op = replace(op, answer=rng.choice([NOT_TOLD, NOT_TOLD, rng.choice(ops).value]))
+            elif op.op == "enqueue" and rng.random() < 0.05:
+                op = replace(op, value=None)
+            ops[i] = replace(op, end=FOREVER) if op.result == "ok" and rng.random() < 0.15 else op
+        told = [replace(op, result="maybe", happened=True) if op.end == FOREVER else op for op in ops]
+        verdicts.append(judge(told, QueueModel()).verdict == "ok")
+        assert verdicts[-1] == explained_by_brute_force("queue", ops), seed
+    assert 100 < sum(verdicts) < 550
+
+
 @pytest.mark.parametrize("kind", OBJECTS)
 def test_one_hot_key_is_decided(kind: str) -> None:
     """Twelve clients at once: without the rules of a model this would take for ever."""
