@@ -51,6 +51,7 @@ def typed(kind: type[T], value: Any) -> T:
 def _maker(kind: Any) -> Callable[[Any], Any]:
     """Return the function that builds a value of the type `kind` from its JSON."""
     origin, parts = get_origin(kind), get_args(kind)
+    # `_fields` marks a named tuple.
     if is_dataclass(kind) or hasattr(kind, "_fields"):
         makers = {name: _maker(hint) for name, hint in get_type_hints(kind).items()}
         make: Any = kind
@@ -62,11 +63,14 @@ def _maker(kind: Any) -> Callable[[Any], Any]:
 
         return from_row
     if origin in (Union, UnionType):
+        # A union is taken for `X | None`.
         return lambda value: None if value is None else _maker(parts[0])(value)
     if origin is Mapping:  # as rows, each with the key first
+        # A value is the rest of its row: several fields, or one item alone.
         return lambda rows: {key: _maker(parts[1])(rest if rest[1:] else rest[0]) for key, *rest in rows}
     if origin is tuple and parts[-1] is ...:
         return lambda items: tuple(map(_maker(parts[0]), items))
+    # JSON has only lists for these two. All other values need no conversion.
     return origin if origin in (tuple, frozenset) else lambda value: value
 
 

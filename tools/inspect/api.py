@@ -174,14 +174,17 @@ class Peer:
             # A controller is read whole: the records of its configurations are needed whatever the prefix.
             options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
             if index is None:
+                # This needs only the stored state and the committed entries after it, so it also works without a log.
                 heading, *rows, end = ask("scan", self.directory, through_log=has_log, **options)
             else:
                 options |= {"to": str(index), "export": None, "uncommitted": True, "key": None}
                 heading, *rows, end = ask("replay", self.directory, **options)
+            # The reader skips damaged rows, but a state without them must not pass for complete.
             for damage in end.get("unreadable", ()):
                 raise DiskError(f"{self.directory}: {damage}")
             values = {bytes.fromhex(row["key"]): (bytes.fromhex(row["value"]), row["version"]) for row in rows}
             wanted = MappingProxyType({key: versioned for key, versioned in values.items() if key.startswith(prefix)})
+            # `at` is [term, index], or None for a kvsrv.
             return State(heading["at"] and heading["at"][1], wanted, *_configurations(values if is_controller else {}))
 
 

@@ -128,6 +128,7 @@ def _on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
     """Yield the positions that are committed because of which peers have them."""
     counted = _counted_logs(logs)
     stopped = not any(log.running for log in logs)
+    # The last entry of each term is enough: those before a committed one are committed too.
     for at in {at for log in counted.values() for at in log.ends}:
         if _is_safe(at, counted, stopped=stopped):
             yield at
@@ -135,6 +136,7 @@ def _on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
 
 def _counted_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
     """Return, by peer, the logs that count for a majority."""
+    # Replacing a peer's disk raises its incarnation, so a disk with a lower one was replaced.
     incarnations: dict[int, int] = {}
     for log in logs:
         for peer, incarnation in log.voters:
@@ -156,4 +158,5 @@ def _is_safe(at: LogId, counted: dict[int, LogShape], *, stopped: bool) -> bool:
     no_rival = all_at_rest and all(log.holds(at) or log.last < at for log in counted.values())
     # A holder in a later term may still lose the entry to a rival with a newer log (figure 8).
     keepers = {log.peer for log in holders if no_rival or log.term == at.term}
+    # If no holder knows the voters, nothing is proved.
     return bool(electorates) and all(2 * len(keepers & voters) > len(voters) for voters in electorates)

@@ -55,13 +55,16 @@ def required_steps(
     steps: dict[int, dict[int, RequiredStep]] = {}
     owners: dict[int, int] = {}
     for num, shard, old, new in changes:
+        # `changes` also has those of uncommitted entries. Only a change in force proves that its steps were done.
         if num <= (current or 0):
             owners[shard] = new
             steps.setdefault(new, {})[shard] = RequiredStep(num, True)
             steps.setdefault(old, {})[shard] = RequiredStep(num, False)
+    # A group serves a shard only after the old owner has frozen it. That proves steps of changes that are not in force yet.
     for gid, held in happened.items():
         for shard, record in held.items():
-            # After a change that was cancelled with `--accept-loss`, its target may still serve a shard in vain.
+            # `brought_by` is the change that installed the shard. One up to `current` proves nothing here: after a change
+            # that was cancelled with `--accept-loss`, its target may still serve a shard in vain.
             is_ahead_of_controllers = record.state == "serving" and record.brought_by > (current or 0)
             if not is_ahead_of_controllers:
                 continue
@@ -71,6 +74,7 @@ def required_steps(
                 else:
                     is_source = owners.get(shard) == other
                 earlier = steps.get(other, {}).get(shard)
+                # Only the latest step is kept, because it implies the earlier ones.
                 if is_source and record.brought_by > (earlier.num if earlier else 0):
                     steps.setdefault(other, {})[shard] = RequiredStep(record.brought_by, False, gid)
     return steps

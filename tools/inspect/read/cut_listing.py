@@ -28,8 +28,10 @@ def cut_log(file: Path, form: str, **options: Any) -> Iterator[Row]:
     """
     saved = read_cut_entries(file)
     wanted = Wanted(**{one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options})
+    # Authors are named only to filter by them. The names of tokens are in the peer's directory, beside this file.
     author = None if wanted.by is None else partial(token_name, directory=file.parent)
     style = Style(**options, controller=saved.gid == 0, author=author, brief=form == "table")
+    # A key's shard depends on the number of shards. The keys of the controllers (group 0) are in no shard.
     if wanted.shard is not None and style.shards is None and not style.controller:
         raise ShardsUnknown
 
@@ -38,6 +40,8 @@ def cut_log(file: Path, form: str, **options: Any) -> Iterator[Row]:
     for entry in _chosen(saved.entries, wanted, style):
         # The file does not say which of its entries were committed.
         row = {"peer": peer_name(saved.gid, saved.peer), **describe(entry, style, narrator), "fate": "unknown"}
+        # With a condition on operations, such as a key, an entry matches if one of them fits. The others are not shown.
+        # Only a decoded command entry has "operations".
         if wanted.of_operations and "operations" in row:
             both = zip(row["operations"], decoded(entry), strict=True)
             row["operations"] = [operation for operation, one in both if wanted.fits(one, style)]

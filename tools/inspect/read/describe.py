@@ -148,6 +148,7 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
     """
     operation, command, why = one
     row: Row = {}
+    # Client 0 stands for no session.
     if operation.client:
         row["client"] = f"{operation.client:016x}"
         row["seq"] = operation.seq
@@ -155,6 +156,7 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
         row["token"] = operation.token.hex() if len(operation.token) == TOKEN_ID_BYTES else shown(operation.token)
     if style.author is not None:
         row["by"] = style.author(operation.token)
+    # Only a user's state machine can decode its own commands.
     if style.machine is not None:
         description = plain(_describer(style.machine)(operation.command), style)
         return {**row, "command": description, "text": safe(str(description))}
@@ -163,6 +165,7 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
         row |= {"command": "undecodable", "why": "" if style.salt is not None else why}
         return row | {"data": plain(operation.command, style), "text": narrator.encoded(operation.command)}
     row["command"] = COMMAND_NAMES[type(command)]
+    # Any other command has its shard as a field, or is for the whole group.
     if style.shards is not None and isinstance(command, KeyCommand):
         row["shard"] = shard_of(command.key, style.shards)
     if not style.brief:
@@ -173,6 +176,7 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
 
 def _add_fields(row: Row, command: Command, style: Style) -> None:
     if isinstance(command, Transact):
+        # `plain` would turn these named tuples into lists, without their kinds and the names of their fields.
         row["checks"] = [_part(check, style) for check in command.checks]
         row["steps"] = [_part(step, style) for step in command.steps]
         row["otherwise"] = [_part(step, style) for step in command.otherwise]
@@ -180,7 +184,8 @@ def _add_fields(row: Row, command: Command, style: Style) -> None:
     for field, value in zip(command._fields, command, strict=True):
         # `plain` would return None and numbers unchanged, so the call is saved.
         row[field] = value if value is None or type(value) is int else plain(value, style)
-    # A controller's value is a record in CBOR. Its fields say more than its bytes.
+    # A controller's value is a record in CBOR. Its fields say more than its bytes, unless those are wanted in hex or must
+    # be hidden. A value that is no CBOR stays as it is.
     if style.controller and isinstance(command, Put) and not style.in_hex and style.salt is None:
         with suppress(CodecError):
             row["value"] = plain(loads(command.value), style)
@@ -269,4 +274,5 @@ def _item(value: Any, in_hex: bool) -> str:
             return f"[{', '.join([_item(item, in_hex) for item in value])}]"
         case dict():
             return f"{{{', '.join(f'{_item(k, in_hex)}: {_item(v, in_hex)}' for k, v in value.items())}}}"
+    # The notation writes numbers, text, booleans and null as JSON does.
     return json.dumps(value)

@@ -84,16 +84,20 @@ def _paths(directory: Path) -> dict[str, Path]:
         raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
     if not os.access(directory, os.X_OK):
         raise NotThere(f"this user may not read {directory}")
+    # If a running peer's files were deleted, its disk may be a copy that it has rescued into this directory.
     disk = find_disk(directory)
     present = [kind for kind, path in disk.databases.items() if path.is_dir()]
+    # A directory with a state/ of its own is read as a peer, whatever else it contains.
     if "state" not in present and (peers := peer_directories(directory)):
         raise NotThere(
             f"{directory} is the directory of a cluster: give that of one peer, such as {example_peer(peers)}"
         )
+    # There is a rescued copy, and it is in doubt which files are the peer's disk.
     if not disk.databases:
         raise NotThere(f"{directory}: {disk.refusal}. To read a copy, give its path")
     if not present:
         raise NotThere(f"{directory} is not the directory of a peer: it has no state/")
+    # The first release had another format.
     refuse_old_peer(directory)
     # A kvsrv has neither log/ nor slots. So a state with slots ("rows@0") shows that there was a log/, even if it is gone.
     has_slots = any("@" in name for names in table_names(disk.databases["state"]) for name in names)
@@ -357,12 +361,14 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
                 if kind in needed or isinstance(error, TooNew) or is_shortage(error):
                     raise
                 errors[kind] = error
+        # Even if none is `needed`, at least one must be usable.
         if not engines:
             raise next(iter(errors.values()))
         # After an error there is only one stamp, and nothing to compare.
         if not mixed and not errors and (wrong := mismatch(stamps)):
             raise TwoPeers(wrong)
         unusable = {kind: str(error) for kind, error in errors.items()}
+        # We cannot interpret the tables of a user's state machine. `verify` passes `mixed`, and still checks their records.
         if "state" in engines and _own_tables(paths["state"]):
             if "state" in needed and not mixed:
                 raise NotThere(f"{directory}: {OWN_MACHINE}")

@@ -86,6 +86,7 @@ class LogTail:
                 del self._seen[index]
             self.next = first_replaced
         base, _ = read_base(txn)
+        # The peer has compacted entries before they could be shown.
         if base.index >= self.next:
             # Entries before the first one that was asked for are not missed.
             if self._wait_for <= base.index:
@@ -103,6 +104,7 @@ class LogTail:
             self.next = item.id.index + 1
             if len(self._seen) > REMEMBERED:
                 self._seen.popitem(last=False)
+        # A batch has a limited size. An empty one means that there is no more to read.
         is_complete = not batch or self.next > last
         return news, is_complete
 
@@ -151,6 +153,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
         parent = os.getppid()
         checked_at = time.monotonic()
         idle_sent_at = time.monotonic()
+        # When the parent dies, this process gets another one.
         while os.getppid() == parent:
             try:
                 for item in tail.news():
@@ -160,6 +163,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
                     else:
                         yield item
             except Started:
+                # A stopped peer is read without locks. Now that it runs, its log must be opened with them.
                 _open_again(directory, opened, tail)
             now = time.monotonic()
             if now - checked_at >= ALIVE_S:

@@ -55,6 +55,7 @@ def history(
         name = bytes.fromhex(key)
         shards = shard_count(peer, shards)
         with moment(peer, shards=shards) as now:
+            # In a shard group, the key's shard depends on their number. The controllers (group 0) have only one.
             if shards is None and peer.stamp.gid:
                 raise ShardsUnknown
             count = now.machine.shard_count(now.txn)
@@ -63,20 +64,24 @@ def history(
         style = Style(in_hex=in_hex, shards=shards if peer.stamp.gid else None, controller=peer.stamp.gid == 0)
         subject = _Subject(name, head["shard"], count, here, style, style.narrator(), directory)
         past = Past(peer, shards, None if export is None else Path(export))
+        # A bare `Player` only marks a state from which the replay goes on. Each step brings its player along.
         steps = (step for step in stack.enter_context(closing(past.walk())) if not isinstance(step, Player))
         begun = list(islice(steps, 1))  # now its start is known
         yield head | {"first": here.base.index + 1, "last": here.last, "commit": here.committed, "start": past.start}
-        if kept_exports(directory):  # a gap between them is found only on the way
+        # A gap between exports is found only on the way. Stopping early would hide it, and `replays_from` would be wrong.
+        if kept_exports(directory):
             known_from = None
         last_replayed = 0
         replays_from = 1
         stopped_at = None
         for done, step in enumerate(chain(begun, steps)):
+            # A gap in the log is reported through `past.limits`.
             if not isinstance(step, Step):
                 continue
             index = step.entry.index
             if progress:
                 yield from reports_at(done, done + here.last - index)
+            # The state before this entry is gone, so only a session may still remember an outcome.
             if step.player is None:
                 yield from subject.remembered(step)
                 continue
@@ -101,6 +106,7 @@ def token_names(directory: Path) -> Row:
     """Return {cluster, names} of a controller: the name of each token in its history, withdrawn or not, by its id in hex."""
     with open_log(directory) as peer:
         names = {token_id(grant.verifier).hex(): grant.name for grant in _last_grants(peer) or ()}
+        # A withdrawn token is only in earlier entries, and a kvsrv has no log.
         if not peer.is_kvsrv:
             for grant in _logged_grants(peer):
                 names[token_id(grant.verifier).hex()] = grant.name
@@ -164,16 +170,22 @@ class _Subject:
         for number, operation in enumerate(player.go_to(entry)):
             decoded = decoded_operation(operation)
             command = decoded.command
+            # A command that cannot be decoded has changed no key.
             if command is None:
                 continue
+            # None stands for a command to the whole group, which concerns this shard too.
             if shard_for(command, self.shards) not in (None, self.shard):
+                # Writes to other shards cannot affect the key. Their moves are applied, because an IDENTIFY is refused
+                # unless the group holds all its shards.
                 if not isinstance(command, KeyCommand):
-                    player.do(operation)  # a group takes its identity only if it holds all its shards
+                    player.do(operation)
                 continue
             before = self._stored(player)
             rows = []
             if self._touches(command):
                 outcome = played(player, operation, command)
+                # A client's command is always shown. Any other, such as a repeated step of a move, only if it has changed
+                # something or was refused.
                 is_idle_step = not isinstance(command, KeyCommand) and outcome["effect"] == "none"
                 if not is_idle_step or outcome["code"] != "OK":
                     rows.append(self._row(entry, number, decoded, outcome | {"version_after": self._version(player)}))

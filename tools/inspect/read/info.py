@@ -132,6 +132,7 @@ def heading(peer: OpenPeer) -> Row:
     if peer.is_kvsrv:
         return {**row, "term": 0, "commit": 0, "base": [0, 0], "last": [0, 0], "applied": [0, 0]}
     members = EMPTY
+    # If one of log/ and state/ cannot be used, the other still gives its part.
     if not peer.without_log:
         with peer.log.read() as log:
             row |= _log_heading(log)
@@ -142,6 +143,7 @@ def heading(peer: OpenPeer) -> Row:
             row |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
             if applied_members.voters:  # an empty state has no membership, and then that of the log's base counts
                 members = applied_members
+    # These are the members that `peer add` has brought, with the address in each request.
     row["additions"] = [[one.id, one.address] for one in members.additions] or None
     return row | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
@@ -287,6 +289,7 @@ def _holds(now: Moment) -> str:
     """Describe a state: a controller's configuration, or a group's keys and shards."""
     if now.is_controller:
         config = configuration_at(now, None)
+        # There is no number if the records cannot be decoded.
         if config["num"] is None:
             return f"a damaged configuration ({config['damaged']})"
         unfinished = "" if config["next"] is None else f" with change {config['next']} unfinished"
@@ -298,6 +301,7 @@ def _holds(now: Moment) -> str:
         text = f"{keys} in {named('shard', (row.shard for row in served))}"
     else:
         text = "no shard that it serves"
+    # These are in the middle of a move: frozen in the old group, staging in the new one.
     for state, word in (("frozen", "frozen"), ("staging", "arriving")):
         if numbers := [row.shard for row in table if row.state == state]:
             text += f", {named('shard', numbers)} {word}"

@@ -104,6 +104,7 @@ class Wanted:
 
     def matches(self, entry: Entry, style: Style) -> bool:
         """Return whether the entry meets the conditions."""
+        # This is only a shortcut for a listing without conditions.
         if self._everything:
             return True
         if self.term is not None and entry.id.term != self.term:
@@ -117,6 +118,7 @@ class Wanted:
             return False
         if not self.of_operations:
             return True
+        # An entry that cannot be decoded has no operation that could fit.
         with suppress(CodecError):
             return entry.kind is EntryKind.COMMAND and any(self.fits(one, style) for one in decoded(entry))
         return False
@@ -200,6 +202,7 @@ def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: in
         if by_keys and entry.kind is EntryKind.COMMAND:
             with suppress(CodecError):
                 key_count = sum(len(keys_in(operation.command)) for operation in decoded(entry))
+        # An entry without keys counts too.
         left -= key_count or 1
         if left <= 0:
             break
@@ -258,6 +261,7 @@ def log(
         members = partial(change_of_members, source.members_before, peer.stamp.gid)
         style = style_of(peer, **options, members=members, brief=form in ("table", "brief", "page"))
         wanted = _with_days(Wanted(**conditions), source)
+        # A key's shard depends on the number of shards. The keys of the controllers are in no shard.
         if wanted.shard is not None and style.shards is None and not style.controller:
             raise ShardsUnknown
 
@@ -268,11 +272,13 @@ def log(
         if within is None and (last - first <= alone or is_hard_to_share):
             readers = 1
         if wanted.tail is not None:
+            # The log browser ("page") holds the values of every key, so its limit counts keys.
             first = _tail_begins(source.backwards(first, last), wanted, style, last, by_keys=form == "page")
         heading = _heading(peer, style, wanted, source.low, source.high)
         yield {"first": first, "last": last, "readers": readers, "heading": heading, **peer.warning()}
 
         writer = _Writer(peer.name, wanted, style, form)
+        # A controller's record is worded by what is new in it, so the narrator needs the earlier ones.
         if style.controller:
             writer.overhear(source.forwards(max(source.low, first - BLOCK), first - 1))
         if outcomes:  # all at once: a state stays open meanwhile, and a slow reader must not pin its pages
@@ -401,9 +407,11 @@ class _Writer:
         if self._form == "diag":
             return diagnostic(showable(entry, self._style), in_hex=self._style.in_hex or self._style.raw)
         row = describe(entry, self._style, self._narrator)
+        # Only a command entry that was decoded and is not empty has operations.
         if outcomes is not None:
             for operation_row, outcome in zip(row.get("operations", ()), outcomes, strict=True):
                 operation_row["outcome"] = outcome
+        # The log browser gets no fields of commands, but needs the keys to which the outcome's values belong.
         if self._form == "page" and "operations" in row:
             for operation_row, operation in zip(row["operations"], decoded(entry), strict=True):
                 operation_row["keys"] = [_key_name(key) for key in keys_in(operation.command)]

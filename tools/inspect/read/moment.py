@@ -59,6 +59,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
     """Return the fields of `Controllers`. The state has the history of configurations, so this needs no window."""
     with open_peer(directory) as peer, peer.view() as view, overlaid(view, to_the_end=True) as player:
         value = partial(record_in, view.machine, player.view)
+        # The cluster has no configuration yet, so all fields keep their defaults.
         if (current := value(CURRENT)) is None:
             return {}
         latest = unpack_config(current)
@@ -68,6 +69,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
         in_force = past = None
         for key, payload in player.view.scan(versioned.ROWS, scope + PAST, prefix_stop(scope + PAST), reverse=True):
             past = unpack_past(versioned.decode_row(scope, key, payload).value)
+            # Without a time, the newest one is wanted.
             if at_ms is None or past.in_force_ms <= at_ms:
                 in_force = past.config
                 break
@@ -76,9 +78,11 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
                 num=in_force.num if in_force else 0,
                 owners=in_force.shards if in_force else (),
                 shard_count=len(latest.shards),
+                # A change that is posted and not yet in force has used its number too.
                 highest=max(latest.num, unpack_change(change).config.num if change else 0),
                 sizes=tuple(map(len, latest.groups.values())),
                 tokens=(value(TOKENS) or b"").hex(),
+                # For a time before the oldest configuration, the caller uses its groups to suggest a time that works.
                 first_owners=past.config.shards if past and not in_force else (),
             )
         )
@@ -124,14 +128,19 @@ def group_at(
 def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
     """Find the last entry up to `at_ms`. If the window begins later, return only its earliest time."""
     reach = reach_in(window.view)
+    # The caller knows from other peers what is committed, but this disk may know more.
     committed = max(committed, reach.committed)
+    # While a snapshot is being installed, the stored state may be ahead of the log.
     last = max(reach.last, reach.stored.index)
     start = window.start_at(at_ms)
     index = start.at.index
     undecided = 0
+    # If no state is old enough, `start_at` gives the earliest one. Time 0 means unknown, and index 0 is the empty state,
+    # which is never too late.
     may_start_too_late = index and not 0 < start.time_ms <= at_ms
     if may_start_too_late:
-        if window.first.index:  # a state without a time is no later than the next entry that has one
+        if window.first.index:
+            # The history before `start` is gone. A state without a time is no later than the next entry that has one.
             times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
             if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
                 return GroupAt(earliest_ms=earliest_ms)
@@ -139,7 +148,9 @@ def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) 
             index = 0  # the whole history is there, so the search can begin with the empty state
     for entry in window.entries(index + 1, last):
         if entry.time_ms > at_ms:
+            # Only if this later entry is committed does it prove that none up to `at_ms` is missing.
             return GroupAt(index, passed=entry.index <= committed, undecided=undecided)
+        # Noops and memberships change no keys, so their fate does not matter.
         if entry.index > committed and entry.kind is EntryKind.COMMAND:
             undecided += 1
         if entry.index <= committed or with_undecided:

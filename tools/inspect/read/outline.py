@@ -25,6 +25,7 @@ def outline(directory: Path, shards: int | None) -> Row:
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         view = window.view
         here = reach_in(view)
+        # Such a log does not lead to the stored state, so its entries say nothing certain about it.
         if here.replaced:
             raise CorruptLog("a snapshot is replacing the log")
         source = EntrySource(peer, 1, window)
@@ -36,11 +37,13 @@ def outline(directory: Path, shards: int | None) -> Row:
         last_command = time_ms = 0
         last = first - 1
         for last, entry in enumerate(source.forwards(first, here.last), first):
+            # The digests carry no indexes, so no entry may be missing.
             if isinstance(entry, Gap) or entry.index != last:
                 raise CorruptLog(f"entry {last} cannot be read")
             digests += digest(entry)
             if entry.kind is EntryKind.COMMAND:
                 for event in events_of(entry):
+                    # Steps that only copy rows hand no shard over.
                     if isinstance(event, Move) and event.step not in COPYING:
                         steps.add((event.step, event.shard, event.num))
                 last_command = entry.index
@@ -55,11 +58,13 @@ def outline(directory: Path, shards: int | None) -> Row:
             "digests": digests.hex(),
             "last_command": last_command,
             "time_ms": time_ms,
+            # Exports matter only if they may reach further back than the window.
             "has_exports": window.first.index > 0 and bool(kept_exports(directory)),
             "steps": sorted(steps),
             "copies": [
                 [shard, record.state.name.lower(), record.num, brought_by(record), record.changes, record.digest.hex()]
                 for shard, record in records
+                # An absent shard was never in this group.
                 if record.state is not State.ABSENT
             ],
         }

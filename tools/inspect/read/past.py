@@ -215,11 +215,13 @@ class Past:
         assert view.log is not None
         there = reach_in(view)
         low, high = indexes(view.log)
+        # A log may keep entries below its base. An empty one has low > high.
         low = min(low, there.base.index + 1) if low <= high else there.base.index + 1
         # The uncommitted tail of an export may have been overwritten since.
         last = there.last if source is self._peer else min(there.committed, there.last)
         if there.replaced:
             self._limits.append(f"a snapshot of index {there.stored.index} is replacing this log")
+            # `there.committed` includes the snapshot. Of the old log, only what its own commit index covers is certain.
             if not self._whole_log:
                 last = min(last, read_hard(view.log).commit)
         self._check_joint(view, there, name)
@@ -233,6 +235,7 @@ class Past:
             self.start = "an empty state"
             if source is not self._peer:
                 self.start += f", then {name}, as of index {there.stored.index}"
+        # The recent past can restore the state at `kept`, so the entries from there to the stored state get outcomes.
         if kept < there.stored.index:
             self.start = self.start or f"the kept past, as of index {kept}"
             yield from self._entries(source, view, kept, quietly=True)
@@ -259,6 +262,7 @@ class Past:
         if self._done + 1 >= max(low, self._since) and (self._player is not None or self._done == 0):
             return there.stored.index
         kept = window.start_for(max(self._done, self._since - 1)).index
+        # A complete log is replayed from entry 1, unless a kept state before `since` is a shorter way.
         return there.stored.index if low == 1 and not 0 < kept < self._since else kept
 
     def _kept(self, window: Window, stored: int) -> Iterator[Step | Player]:

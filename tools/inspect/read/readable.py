@@ -118,6 +118,7 @@ def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
     try:
         for entry in read_entries(txn, expected):
             index = entry.id.index
+            # Only damage puts records out of order. The handler below turns it into a gap.
             if index < expected:
                 raise StoreError(f"entry {index} stands in its place")
             if index > expected:
@@ -125,6 +126,7 @@ def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
                 compacted = read_base(txn)[0].index >= index - 1 and indexes(txn)[0] == index
                 why = "compacted just now" if compacted else "missing from the log"
                 batch.append(Gap(expected, min(index - 1, last), why, not compacted))
+            # After a gap, the next entry may lie beyond the range.
             if index <= last:
                 batch.append(entry)
             expected = index + 1
@@ -132,9 +134,11 @@ def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
             if index >= last or len(batch) >= BATCH or size >= BATCH_BYTES:
                 break
     except StoreError as error:
+        # A scan ends at damage, but single entries after it can still be looked up.
         following = _first_readable(txn, range(expected, last + 1))
         if following is not None and following.index == expected:  # the damage is in a record beside it
             return [*batch, *read_entries(txn, expected, expected)]
+        # The full text of a `CorruptRecord` names the record, which the gap does already.
         why = error.why if isinstance(error, CorruptRecord) else str(error)
         batch.append(Gap(expected, last if following is None else following.index - 1, why))
     return batch

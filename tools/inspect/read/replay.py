@@ -114,11 +114,13 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     here = reach(peer)
     target = replace(target, shards=shard_count(peer, target.shards))
     index = _index(target, here)
-    is_replaced = here.replaced and index <= here.stored.index  # then the log may differ from what the snapshot has
+    # While a snapshot is replacing the log, the old entries up to its index may differ from those that led to it.
+    is_replaced = here.replaced and index <= here.stored.index
     log_suffices = here.base.index == 0 and index <= here.last and not is_replaced
     if target.export is None and not log_suffices:
         target = replace(target, export=_export_to_check_with(peer, here, index))
     from_stored = target.export is None and not log_suffices
+    # A replay from an empty state or an export comes first, because only that can check the stored state.
     if not from_stored:
         source = _from_start
     elif index < here.stored.index:
@@ -128,6 +130,7 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     with source(peer, target) as reached:
         player = reached.player
         here = reached.here  # a running peer may have gone on meanwhile
+        # The controllers (group 0) always have one shard.
         shards_known = target.shards is not None or peer.stamp.gid == 0
         then = Moment(
             peer.name,
@@ -168,18 +171,23 @@ def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
     past = Past(peer, target.shards, since=to + 1)
     with closing(past.walk()) as steps:
         for step in steps:
+            # The walk yields entries (`Step`) with the state before them, gaps, and a bare `Player` for each state from
+            # which it goes on.
             player = step.player if isinstance(step, Step) else step
             if not isinstance(player, Player):  # a gap, or an entry without a known state
                 continue
             if earliest is None:
                 earliest = player.at.index
+            # The walk has jumped to a later state, so the wanted one is not known.
             if player.at.index > to:
                 break
             if isinstance(step, Step) and player.at.index < to:
                 player.play(step.entry)
             if player.at.index == to:
+                # `start` may read "an empty state, then EXPORT". Only the first state is named.
                 yield _Reached(here, player, past.start.partition(", then ")[0], earliest)
                 return
+    # Damage is a fault of the disk. History that was merely compacted is not.
     if past.damaged:
         raise CorruptLog(f"index {to} cannot be reached: {'; '.join(past.limits)}")
     why = f"the log begins after {here.base.index}, the earliest state is as of {earliest}"
@@ -216,6 +224,8 @@ def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
                 log = stack.enter_context(closing(LmdbEngine.open_readonly(folder / "log", LOG_TABLES)))
                 logs.insert(0, (log, min(to, here.base.index)))
                 joint = next(readable_entries(log, here.base.index, here.base.index), None)
+                # Another term at the base means another history. If the entry is unreadable, `_play_through` reports it
+                # when it gets there.
                 if isinstance(joint, Entry) and joint.id != here.base:
                     raise CorruptLog(
                         f"the log continues {position(here.base)}, but {text} leads to {position(joint.id)}"
@@ -225,6 +235,7 @@ def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
                     joins(txn, there.stored)  # raises if the log contradicts the export
         player = stack.enter_context(own_state(peer, target.shards, folder))
         first = player.at.index
+        # The export is later than the wanted index, and a replay only goes forwards.
         if first > to:
             raise NotThere(f"index {to} cannot be reached from {text}")
         for log, last in logs:

@@ -41,12 +41,16 @@ def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes
 
     def logged(first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
         entries = backwards(peer.log, max(first, low, edges[0]), min(last, high, edges[-1]))
+        # A gap is left out. Then the count of its range falls short, and the sum is null.
         return ((entry.index, 1, dumps_plain(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
 
+    # The recent past ends at the stored state. Up to there it is preferred to the log, because it needs no decoding.
     last = stored.at.index
     yield from logged(last + 1, high)
+    # If past/ cannot be read, the log gives what it has.
     with suppress(OSError):
         for piece in pieces_before(DiskFiles(peer.directory / FOLDER), stored):
+            # The other frames of a piece, such as its old rows, hold no entries.
             for payload in (payload for kind, payload in reversed(piece.frames) if kind == Kind.ENTRIES):
                 # A frame is a CBOR array of fewer than 65,536 entries. It begins with 0x80 plus their count, or with 0x98
                 # or 0x99 and the count in one or two more bytes.
@@ -58,6 +62,7 @@ def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes
                 else:  # an edge divides the frame, so it must be decoded
                     yield from ((packed[1], 1, dumps_plain(packed)) for packed in reversed(loads_stored(payload)))
                 last -= count
+                # No older entry was asked for.
                 if last < edges[0]:
                     return
     yield from logged(low, last)  # the log may reach further back than the recent past

@@ -200,8 +200,10 @@ def _shape(
     base, members = read_base(log)
     first, ends = _terms(log, base)
     in_log = LogShape(peer.stamp.peer, 0, hard.term, 0, first, ends, ()).holds(applied)
+    # Installing a snapshot stores an intent in log/, then replaces the state, and empties the log last. In between, the old
+    # log may not lead to the state. The shape is then the one that the next start will leave.
     is_installing = intent is not None and intent[0] == applied
-    if is_installing and not in_log:  # the next start empties the log
+    if is_installing and not in_log:
         base, members = stored
         first = applied
         ends = (applied,)
@@ -217,6 +219,7 @@ def _shape(
     agreed = [members, *(membership for index, membership in unapplied.members.items() if index <= commit)][-1]
     latest = [members, *unapplied.members.values()][-1]
     incarnation = max(peer.stamp.incarnation, agreed.incarnation_of(peer.stamp.peer) or 0)
+    # A recovering or forming peer counts for no majority.
     counts = hard.mode is Mode.VOTER
     result = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
     return result, agreed, latest, unapplied
@@ -294,17 +297,20 @@ def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
     """Decode the records that `_configurations` reads to the fields of `facts.Stage`, except `at`."""
     current, following, packed_repairs, restoring, *outcomes = records
     repairs = unpack_repairs(packed_repairs)
+    # New controllers have neither record: `next` comes with the first change, and `current` when that ends.
     config = None if current is None else unpack_config(current)
     change = None if following is None else unpack_change(following)
     num = 0 if config is None else config.num
     owners = () if config is None else config.shards
     groups = {} if config is None else config.groups
     wanted_owners = () if change is None else change.config.shards
+    # A repair is recorded before its change is posted, so the last one may not be in force.
     repairs_in_force = repairs.until(num)
     return {
         "current": num,
         "posted": num if change is None else change.config.num,
         "cancelled": change is not None and bool(change.cancelled),
+        # These shards are not yet where the last change wants them. Before the first configuration, nobody owns any.
         "open": [shard for shard, gid in enumerate(wanted_owners) if gid != (owners[shard] if owners else NOBODY)],
         "groups": [[gid, len(names)] for gid, names in groups.items()],
         "owners": owners,

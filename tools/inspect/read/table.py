@@ -118,6 +118,7 @@ def fitted(line: str, width: int, *, fold: bool = False) -> str:
         words = set_cell_size(words, max(width - 3, 0)) + "..."
     # The rest lines up with the operation, after the columns of index, term and time.
     columns = _COLUMNS.match(words)
+    # A line without such columns gets a small indent. On a narrow screen, half of the width stays for the text.
     indent = " " * min(columns.end() if columns else 2, width // 2)
     rest = wrap("  ".join(parts), width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
     return "\n".join([words, *rest])

@@ -94,15 +94,20 @@ def trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared:
         with suppress(StoreError, CodecError):  # a damaged log may have no shape, but still has entries to show
             head["shape"] = asdict(log_shape(peer))
         yield head
-        # A comparison needs only the entries, and neither the stored records nor the journal.
+        # Only the controllers (group 0) have configurations in their state. A comparison needs only the entries, and
+        # neither those records nor the journal.
         if peer.stamp.gid == 0 and not peer.without_state and not compared:
             yield from _stored(peer)
+        # A kvsrv has no log.
         if "log" in peer.engines:
             with peer.log.read() as txn:
                 journal = [{"type": "journal", **asdict(record)} for record in (() if compared else read_journal(txn))]
             yield from journal
             needed = _last_unknown(known, peer.stamp.gid, head["base"][1])
+            # `compared` is "", "all" or "log". With "log", only the extent of the recent past is wanted, and not its
+            # entries.
             reads_past = compared != "log"
+            # With None, the recent past is not loaded at all.
             source = EntrySource(peer, 1 if needed else None, to_read=reads_past)
             yield from _entries(peer, source, source.compacted(needed if reads_past else 0), "kept", bool(compared))
             yield from _entries(peer, source, source.logged(), "run", bool(compared))
@@ -121,6 +126,7 @@ def _entries(
     run: Row | None = None
     digests: list[bytes] = []
     begun_copies: set[tuple[int, int]] = set()
+    # Only the controllers (group 0) write configurations, and a comparison does not need them.
     decodes_records = peer.stamp.gid == 0 and not compared
     for entry in entries:
         if isinstance(entry, Gap):
@@ -144,14 +150,18 @@ def _entries(
         run["last"] = index
         if compared:
             digests.append(digest(entry))
+        # Some entries, such as a leader's noop, have no time.
         if entry.time_ms:
             run["from_ms"] = run["from_ms"] or entry.time_ms
             run["to_ms"] = entry.time_ms
         for event in events_of(entry, controller=decodes_records):
+            # A copy takes many steps, and only its beginning is of interest: the first rows in the new group, or the first
+            # note in the old one. A probe is a chunk without rows, or a later page of a live copy.
             if isinstance(event, Move) and event.step in COPYING:
                 if event.step == PROBE or (event.shard, event.num) in begun_copies:
-                    continue  # only the first rows and the first note of a move are of interest
+                    continue
                 begun_copies.add((event.shard, event.num))
+            # The entry only lists the members. What is new follows from the membership before it.
             if isinstance(event, Members):
                 event = replace(event, change=change_of_members(source.members_before, peer.stamp.gid, entry))
             yield event.as_row()

@@ -256,7 +256,8 @@ def _check_log(
     _check_journal(log, report)
     applied, _, _ = read_applied(meta)
     intent = read_intent(log)
-    # The state is already the snapshot's and the log is still the old one, so they cannot be compared.
+    # An intent names a snapshot whose installation has begun. If the state is already the snapshot's, the log is still the
+    # old one, so they cannot be compared.
     if intent is not None and intent[0] == applied:
         report.add("crash", [f"a snapshot at {position(applied)} is not installed completely: the next start does it"])
         return None
@@ -287,9 +288,12 @@ def _check_log(
             if len(digests) >= DIGESTS_BYTES and compared == "all":
                 progress.tell({"first": report.first, "digests": digests.hex()})
                 report.first, digests = None, bytearray()
+        # The facts need the memberships and moves that the stored state does not have yet.
         if index > applied.index:
             unapplied.see(entry)
-        if REVOKE in entry.data and _revokes(entry):  # searching the bytes saves decoding most entries
+        # A revoke takes a shard even from a group that serves it, so writes may be lost. Searching the bytes first saves
+        # decoding most entries.
+        if REVOKE in entry.data and _revokes(entry):
             report.revokes = True
     else:  # after a break, `last` is not the end of the log
         for kind, text in _positions(base, applied, at_applied, last, at_end, hard):
@@ -315,10 +319,12 @@ def _revokes(entry: Entry) -> bool:
 
 def _past(directory: Path, view: View, revokes: bool) -> Row:
     """Return the facts `kept`, and `revokes` also for the recent past. Damage ends the search: see `past_damage`."""
+    # A kvsrv has neither a log nor a recent past.
     if view.log is None:
         return {}
     base = read_base(view.log)[0].index
     low, high = indexes(view.log)
+    # `high` is 0 for an empty log. Any other may keep entries below its base.
     first = low if high else base + 1
     with suppress(OSError, StoreError, CodecError):
         for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
@@ -337,6 +343,7 @@ def _positions(
 
     `at_applied` and `at_end` are the positions that the log has at the indexes of `applied` and `hard.log_end`.
     """
+    # The hard state remembers in `log_end` how far the log must at least reach.
     if at_end is None:
         lost = hard.log_end.index - last.index
         yield (
@@ -356,6 +363,7 @@ def _state_against_log(
     base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, *, has_its_end: bool
 ) -> Iterator[tuple[Problem, str]]:
     """Yield a problem if the log does not continue the state."""
+    # The state is empty, and the entries that would rebuild it are compacted.
     if applied == ZERO != base:
         yield "crash", NO_STATE
     elif applied.index < base.index:

@@ -210,12 +210,14 @@ class Narrator:
                 lasts = "" if ttl is None else f" for {span(ttl)}"
                 return f"put {key} = {self._value(value)}{lasts}"
             case AddStep(_, amount):
+                # The amount gives away a value, so it is hidden like one.
                 return f"add {self._hide(b'%d' % amount) if self._hide else amount} to {key}"
             case AppendStep(_, value):
                 return f"append {self._value(value)} to {key}"
             case ExpireStep(_, ttl):
                 return f"keep {key} forever" if ttl is None else f"let {key} expire in {span(ttl)}"
             case ExpireIfStep(_, ttl, _, only, new):
+                # The step may also store a `new` value. `only` has a bit for each condition.
                 text = f"let {key} expire in" if new is None else f"put {key} = {self._value(new)} for"
                 conditions = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
                 return f"{text} {span(ttl)} if {conditions}" if conditions else f"{text} {span(ttl)}"
@@ -246,15 +248,20 @@ def _fate_of(peer: int, old: Membership, new: Membership) -> str:
     role = "a voter" if new.is_voter(peer) else "a learner"
     added = new.addition_of(peer)
     added_before = old.addition_of(peer)
+    # From level 8 on, `peer add` leaves a record with the address, at first without a disk. A new record with a disk is no
+    # addition: it is about the disk of a learner that had no record.
     if added and not added.disk and not added_before:
         return f"added as {role} at {added.address}"
+    # Without a record, the address is not known.
     if peer not in old.peers:
         return f"added as {role}"
     if old.is_voter(peer) != new.is_voter(peer):
         return f"becomes {role}"
     if added and added != added_before:
-        # `disk` is the id of the disk that the group accepts for this learner, or 0 for none.
+        # `disk` is the id of the disk that the group accepts for this learner. It goes back to 0 when the leader shuts out
+        # a disk that was given up.
         return {0: "has its old disk shut out", GIVEN_UP: "gives up its disk"}.get(added.disk, "has a disk admitted")
+    # Replacing a member's disk raises its incarnation.
     return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
 
 
@@ -299,6 +306,7 @@ def _move(command: Command) -> str:
         case ListShards():
             return "listshards for a rebuild or a recovery"
         case Identify(identity, shards):
+            # `shards` has two bytes for each shard.
             held = f", if it holds its {counted(len(shards) // 2, 'shard')}" if shards else ""
             return f"take the identity {identity:016x} unless the group has one{held}"
         case RaiseFloor(floor, only):
@@ -400,13 +408,16 @@ class _Records:
             return self._repair_words(value)
         if key == self._first.RESTORING:
             return f"a restore begins: {safe(self._first.unpack_restoring(value)[0])}"
+        # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
         if kind == "config":
             return f"change {store.unpack_past(value).config.num} recorded in the history"
         if kind == "request":
             num, why = store.unpack_outcome(value)
+            # `why` is empty unless the change was cancelled.
             return f"change {num}: request {rest[:8]} " + (f"failed: {why}" if why else "succeeded")
         if kind == "addresses":
             addresses, identity = store.unpack_group(value, None)
+            # The identity is 0 if none is recorded.
             known = f"; its identity is {identity:016x}" if identity else ""
             return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}{known}"
         return ""
@@ -488,7 +499,8 @@ def outcome_words(command: Command | None, outcome: Row) -> str:
 
 def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
     """Return the outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
-    # Only in a conditional batch can one key be written and another one not.
+    # Only in a conditional batch can one key be written and another one not. Which ones, the reply in `fields` says, if the
+    # outcome is known and has one.
     if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
         return outcome
     if outcome["code"] != "OK" or outcome["effect"] == "duplicate":  # that holds for all its keys
@@ -501,25 +513,32 @@ def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Calla
         for step, result in _steps_done(command, reply)
         if isinstance(step, Transact) and wanted(step.key)
     ]
+    # A single part is worded as a transaction of its own: "check failed", and not "inner check 1 failed".
     if len(own) == 1:
         part, result = own[0]
     else:  # worded as a batch of only the wanted keys
         part = Transact((), tuple(step for step, _ in own))
         result = [True, *(result for _, result in own)]
+    # Replacing keeps what follows these words, such as "as its session remembers".
     text = outcome["text"].replace(outcome_words(command, outcome), _transaction_words(part, result, outcome["effect"]))
     return outcome | {"text": text}
 
 
 def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str:
     """Say what a transaction did. Its reply is [whether its checks held, the result of each step ...]."""
+    # If a session has not kept a reply, such as a long one, a text stands in for it.
     if not isinstance(reply, list):
         return "answered, the reply is no longer known"
+    # The effect is "none" if a replay saw no change. It is None for a reply that a session remembers, and then the reply
+    # alone decides.
     wrote = effect != "none" and has_written(command, reply)
     checks_held = reply[0]
     if checks_held:
         text = "done" if wrote else "no change"
     else:
+        # After a failed check the steps of `otherwise` run, and they may write too.
         text = "check failed, else done" if wrote else "check failed"
+    # An inner transaction can fail its checks while the outer one goes on.
     inner = [result[0] for step, result in _steps_done(command, reply) if isinstance(step, Transact) and step.checks]
     failed = [number for number, held in enumerate(inner, 1) if not held]
     return f"{text}, but {named('inner check', failed)} failed" if failed else text

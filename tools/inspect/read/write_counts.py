@@ -68,7 +68,8 @@ def write_counts(
     ):
         start = max(after, _start(window, after, around))
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
-        # The time matters only if the window begins later than the caller has asked for.
+        # The time matters only if the window begins later than the caller has asked for, and a quick look does not claim to
+        # be complete. If the first state has no time, that of the next entry stands in.
         start_ms = 0 if start == after or around else window.time_ms or next(times, None)
         end = start
         term = 0  # until the first entry of interest
@@ -79,13 +80,17 @@ def write_counts(
             end = entry.index
             if progress:
                 yield from reports_at(end - start, last - start)
-            # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key.
+            # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key, and a quick
+            # look begins only at a delete or a transaction.
             if not term and (wanted not in entry.data or (around and not _may_be_mass(entry))):
                 continue
             term = term or entry.term
+            # Both raise if this entry cannot be replayed.
             need_shards(peer, shards, entry)
             check_level(entry)
-            if entry.time_ms and term < entry.term:  # a term's first entry has no time
+            # The caller must know of elections, because the pause that one causes does not end a load. A term's first entry
+            # has no time, so the next one that has a time marks it.
+            if entry.time_ms and term < entry.term:
                 term = entry.term
                 rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
             if wanted in entry.data:
@@ -94,6 +99,7 @@ def write_counts(
                 yield {"rows": rows}
                 rows = []
         yield {"rows": rows}
+        # The caller asks the next peer for what follows `end`. A quick look has left out the rest on purpose.
         yield {"start": start, "start_ms": start_ms, "end": last if around else end}
 
 
@@ -181,9 +187,11 @@ def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes |
     command = decoded_operation(operation).command
     view = player.view
     machine = player.machine
+    # Only clients' commands on wanted keys count. The others are applied too, because later outcomes depend on them.
     if not isinstance(command, KeyCommand) or not (keys := [key for key in _keys(command) if key.startswith(prefix)]):
         player.do(operation)
         return None
+    # All keys of a command are in one shard.
     shard = shard_of(keys[0], machine.shard_count(view))
     scope = scope_of(shard, machine.record(view, shard))
     names = [scope + key for key in keys]
@@ -210,6 +218,7 @@ def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes |
         return None
     to_key = ""
     if watched in changed:
+        # Overwriting destroys the old value just as removing does.
         to_key = "created" if watched in created else "destroyed"
     counts = map(len, (keys, created, overwritten, removed))
     return [*_kind(command), *counts, min(changed).hex(), max(changed).hex(), to_key]
@@ -229,9 +238,12 @@ def _kind(command: KeyCommand) -> tuple[str, bool]:
     """
     if not isinstance(command, Transact):
         return "delete" if isinstance(command, Delete) else "put", False
+    # A batch has no checks of its own.
     kinds = set() if command.checks else set(map(type, command.steps))
     if kinds == {DeleteStep}:
         return "delete", True
+    # `load --keep-existing` wraps each put in a transaction that checks that the key is missing.
     if kinds in ({SetStep}, {Transact}):
+        # A single put is sent as a transaction too if it has a ttl.
         return ("load", True) if len(command.steps) > 1 else ("put", False)
     return "transaction", False

@@ -173,10 +173,12 @@ class _Stretches:
         unwatched: list[Operation] = []  # they are applied too, because all shards share the budget of an EXPIRE
         for operation in player.go_to(entry):
             command = decoded_operation(operation).command
+            # None stands for a command to the whole group, such as EXPIRE, or one that cannot be decoded.
             its_shard = None if command is None else shard_for(command, count)
             if its_shard is not None and self._only is not None and its_shard not in self._only:
                 unwatched.append(operation)
                 continue
+            # They were only put off to be applied together, and the order of the log must hold.
             if unwatched:
                 player.do_all(unwatched)
                 unwatched = []
@@ -188,6 +190,7 @@ class _Stretches:
             for shard in affected:
                 record = player.machine.record(player.view, shard)
                 old = self._open.get(shard)
+                # A shard in any other state is still arriving, or is gone.
                 is_whole = record.state in _WHOLE
                 # A shard that another change has brought is another copy, with a stretch of its own.
                 if old is None or not is_whole or brought_by(record) != brought_by(old):
@@ -198,11 +201,14 @@ class _Stretches:
                 else:
                     self._open[shard] = record
                     rows = []
+                    # The count of changes and the hash of the rows identify a point. If both stay, no row has changed.
                     if (record.changes, record.hash) != (old.changes, old.hash):
                         rows = _written(before, self._rows(player, shard, command), record.time_ms)
                         by = token_name(operation.token, self._directory)
                         point = _point(player, record)
                         yield {"shard": shard, "point": point, "rows": rows, "time_ms": entry.time_ms, "by": by}
+                    # A delete may have found no key only because its put was lost. `inspect lost` then cannot say that the
+                    # key should exist.
                     if spared := _to_delete(command) - {row[0] for row in rows}:
                         yield {"shard": shard, "spared": sorted(spared)}
         player.do_all(unwatched)
