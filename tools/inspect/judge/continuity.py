@@ -59,17 +59,22 @@ def suspect_shards(disks: Iterable[Outlined]) -> set[int]:
 
 def _is_unbroken(copies: list[tuple[Outlined, Copy]], steps: set[tuple[int, MoveStep]]) -> bool:
     """Return whether one group serves the shard, and each earlier holder has handed it on in a completed move."""
+    # In any other state, the shard is still arriving or has left.
     whole_copies = [(disk, copy) for disk, copy in copies if copy.state in ("serving", "frozen")]
     holders = [(disk.gid, copy) for disk, copy in whole_copies if disk.is_side]
+    # After a cancellation, the source keeps the shard and the target's copy is revoked, perhaps with its writes.
     had_cancelled_move = any(step.kind in ("keep", "revoke") for _, step in steps)
     if len(holders) != 1 or had_cancelled_move:
         return False
     owner, present = holders[0]
+    # A frozen shard may have gone on elsewhere, and so may one of which some disk knows a later change.
     is_outdated = any(copy.num > present.num for _, copy in copies)
     if present.state != "serving" or is_outdated:
         return False
+    # The count of changes jumps at a recovery or a cancelled move, either of which may have left writes behind.
     if any(has_jumped(copy.changes, present.changes) for _, copy in whole_copies):
         return False
+    # The source freezes the shard and later deletes it, so either step shows that it has left.
     departures = {(gid, step.num) for gid, step in steps if step.kind in ("freeze", "delete")}
     arrivals = {(gid, step.num) for gid, step in steps if step.kind == "install"}
     arrivals |= {(disk.gid, copy.brought_by) for disk, copy in whole_copies}  # their installs may be compacted

@@ -61,13 +61,17 @@ class Evidence:
             if name == "start":
                 started_ms = time_ms
             elif name == "follow" and peer is not None:
+                # The line names a leader. Without a `peer`, it would only say that this peer has stepped down.
                 followed = line["boot"], term
                 # The leader's message may have waited in a socket, but no socket is older than its process.
                 self._led_until[term] = max(self._led_until[term], min(started_ms, time_ms))
-            elif name == "pre-candidate" and followed == (line["boot"], term):  # a restart says nothing of the leader
+            # It has given up on a leader only if it followed one in this run: a restart says nothing of the leader.
+            elif name == "pre-candidate" and followed == (line["boot"], term):
                 self._given_up[term] = min(self._given_up.get(term, time_ms), time_ms)
             elif name == UNREACHABLE:
                 self._missed[peer].append(_Missed(time_ms, f"{disk.name} could not reach it"))
+            # `peer` led the term before, and may be the candidate itself. The other causes of an election, a hand-over
+            # and a start, do not mean that a leader was missed.
             elif name in (Cause.DEAD_LEADER, Cause.TIMEOUT) and peer != disk.head.peer:
                 self._missed[peer].append(_Missed(time_ms, f"{disk.name} began an election to succeed it"))
             elif numbers := numbers_in(name, LAST_HEARTBEAT):
@@ -75,6 +79,7 @@ class Evidence:
                 self._led_until[term] = max(self._led_until[term], min(numbers[0], time_ms))
                 self._heartbeats_from = min(self._heartbeats_from, term)
             elif numbers := numbers_in(name, LAST_ANSWER):
+                # The numbers are the follower's incarnation, and when the heartbeat that it answered was sent.
                 self._answers[peer, numbers[0]].append((time_ms, numbers[1]))
 
     def crash(self, disk: PeerTrace, run: Sequence[Row], restart_ms: int | None) -> Event:

@@ -52,15 +52,19 @@ def cross_check(group: Group) -> Iterator[Finding]:
 def lacks_what_it_had(group: Group, old: Disk) -> bool:
     """Tell whether a disk that is no member has a committed entry that the group has lost."""
     shape = old.facts.shape if old.facts else None
-    if shape is None or shape.commit <= 1:  # a new peer makes entry 1 itself
+    # Without a readable log it proves nothing, and a new peer commits entry 1 by itself.
+    if shape is None or shape.commit <= 1:
         return False
     committed = shape.position(shape.commit) or ZERO
+    # `holds` is None if the entry is compacted. A recovering or forming peer does not count: it may lack anything.
     lacking = [log for log in group.later if log.shape.holds(committed) is False and log.shape.counts]
+    # "no" means that the group has committed other entries in its place.
     if group.leave_no_majority(lacking) or group.commitment.of(committed) == "no":
         return True
     # The positions show no loss, but after a fork one position can have different contents.
     for disk in group.disks:
         conflicts = GroupHistory.of(group.gid, (old, disk)).conflicts
+        # A later conflict is in the old disk's tail, which is not known to be committed.
         if any(index <= shape.commit for index, _, _ in conflicts):
             return True
     return False
@@ -79,6 +83,7 @@ def _knows_its_loss(log: Log, at: LogId) -> bool:
     """Tell whether the peer may have had this entry, and will not vote until it has it again."""
     facts = log.facts
     if facts.mode == "recovering":
+        # ZERO: it went back in time, and does not know how much it has lost. `highest` is how far its log has reached.
         return facts.recover_to == ZERO or max(facts.recover_to, facts.highest) >= at
     return bool(log.disk.damage) and facts.highest >= at
 
@@ -99,6 +104,7 @@ def _terms_taken(group: Group, log: Log) -> Iterator[tuple[int, str]]:
     peer = log.shape.peer
     journal = log.facts.journal
     # A disk that replaces a lost one need not reach a term in which the old one was only a candidate.
+    # A first disk starts in term 1, and a replacement in term 0. Only the line of start number 1 shows which it is.
     is_first_disk = not journal or (journal[0].boot <= 1 and journal[0].name == "start" and journal[0].term > 0)
     proving_lines = ("follow", "vote") if is_first_disk else ("follow",)
     for other in group.logs:
@@ -137,6 +143,7 @@ def revise_rollback_advice(group: Group, findings: Sequence[Finding]) -> list[Fi
     missing = {finding.place for finding in findings if finding.kind == "missing"} - places
     voters = {peer_name(group.gid, peer) for peer in group.voters}
     missing_voters = sum(Path(place).name in voters for place in missing)
+    # `spare` is the largest minority, so the rest are a majority and can replace these peers.
     if len(unfit) + missing_voters <= group.spare:
         return list(findings)
 
@@ -266,6 +273,7 @@ def _different_entries(group: Group) -> Iterator[Finding]:
     index = group.history.conflicts[0][0]
     # The digest is empty for a peer that does not have the index.
     digest_of = {label: digests.read(index, index) for label, (_, digests) in group.history.read.items()}
+    # `read` has each peer's commit index, and its digests.
     committers = [disk for disk in group.disks if group.history.read[disk.label][0] >= index]
     commits_differ = len({digest_of[disk.label] for disk in committers} - {b""}) > 1
     # If the commits agree, the conflict is between entries of one term, which must be equal even if uncommitted.
@@ -283,6 +291,7 @@ def _different_states(group: Group) -> Iterator[Finding]:
     """Report undamaged peers that have applied the same entries, and have different states."""
     states: dict[LogId, dict[str, list[Log]]] = {}
     for log in group.logs:
+        # An unusable state has no position, and that of a user's own state machine has no hash here.
         if log.facts.applied and log.facts.state_hash and not log.disk.damage:
             states.setdefault(log.facts.applied, {}).setdefault(log.facts.state_hash, []).append(log)
     for at, by_hash in states.items():

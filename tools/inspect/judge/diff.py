@@ -111,9 +111,11 @@ def compare(history: GroupHistory, known: Commitment) -> tuple[list[Range], list
     summary = DiffSummary(lasts=lasts, copies=_copies(logs))
     ranges: list[Range] = []
     merged: list[MergedRange] = []
+    # The merged log begins with the voters of the log that reaches back furthest.
     voters = min(logs.values(), key=lambda log: log.base).head.voters
     for first, last, sides in history.table(_cuts(logs, lasts, known)):
         line = _range(first, last, sides, logs, lasts)
+        # The cuts also make ranges at index 0 and beyond the longest log, where there are no entries.
         is_within_logs = 0 < first <= max(lasts.values())
         table_has_begun = ranges or line.terms or line.fatal  # it omits a beginning that all have compacted
         if not (is_within_logs and table_has_begun):
@@ -121,6 +123,7 @@ def compare(history: GroupHistory, known: Commitment) -> tuple[list[Range], list
         _add(ranges, line)
         if sides:
             summary.entries += last - first + 1
+        # The merged log ends at the first entry that no majority has.
         if not merged or merged[-1].state != "short":
             merged_line, voters = _merged_range(line, sides, voters, logs, known)
             _add(merged, merged_line)
@@ -189,9 +192,11 @@ def _range(
     terms = {name: term for name, (term, _) in versions.items()}
     line = Range(first, last, "agree", terms, [*missing, *gaps], compacted, [])
     broken_rule = ""
+    # Two sides may have one term, and a compacted entry has a term but is no side. So both are checked.
     if len(sides) > 1 or len(set(terms.values())) > 1:
         line.state = "conflict"
         line.diverged = _diverged(versions)
+        # `durable` is the last index that a peer has stored as committed.
         line.committed = [name for name, log in logs.items() if log.durable >= first]
         broken_rule = _broken_rule(versions, {name: _committed_by(logs[name], first) for name in line.committed})
     elif gaps:
@@ -202,6 +207,7 @@ def _range(
         line.state = "missing"
 
     line.why = "; ".join(filter(None, [broken_rule, *gaps.values()]))
+    # A log that ends early is only behind, unless it ends before its own commit index.
     if not line.why and any(logs[name].durable >= first for name in missing):
         line.why = "a peer has committed it and does not have it"
     line.fatal = bool(line.why)
@@ -270,9 +276,12 @@ def _of_side(
     memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, Members))
     voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)
     peers = {_identity(logs[name]): name for name in side.names}  # copies of one disk are one peer
+    # One peer that has stored the commit (`durable`) is proof enough, so no majority is needed.
     if committed_by := [name for name in peers.values() if logs[name].durable >= side.first]:
         return MergedRange(side.first, side.last, side.term, "committed", committed_by, len(voters), "yes"), voters
+    # Learners and replaced disks count for no majority.
     voting = [name for identity, name in peers.items() if list(identity) in voters]
     state = "quorum" if len(voting) > len(voters) // 2 else "short"
+    # A majority alone does not prove a commit (figure 8 of the Raft paper).
     committed = known.of((side.term, side.first))
     return MergedRange(side.first, side.last, side.term, state, voting, len(voters), committed), voters

@@ -48,6 +48,7 @@ def selected(found: Iterable[Event], since_ms: int | None, until_ms: int | None,
     """Return the events of a group that may lie in a range of time. None stands for no condition."""
 
     def is_in_range(event: Event) -> bool:
+        # A time of 0 is unknown. An interval without an end, such as a crash without a restart, is still open.
         begin_ms = event.time_ms or event.order_ms
         end_ms = (event.until_ms or inf) if event.is_interval else begin_ms
         return (since_ms is None or since_ms <= end_ms) and (until_ms is None or begin_ms <= until_ms)

@@ -85,20 +85,26 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
         elif name == "snapshot installed":
             event = _snapshot(event, before)
         elif name in ("candidate", "leader"):
+            # Both show why the election began. The journal of an older release does not say.
             event = _explained(event, elections.get((line["boot"], line["term"]), Reason()))
         elif name == "follow" and line["peer"] is None:  # it has become a follower, and knows no leader
             words = "stops asking for votes" if is_candidate else "steps down"
+            # A leader that steps down right after a pause has lost its leadership by that pause.
             has_just_resumed = event.time_ms <= resumed_ms + AT_ONCE_MS
             reason = step_down_reason(before[-1] if before else None, was_paused=has_just_resumed)
             event = _explained(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
         elif event.kind == "pause":
+            # The line is written when the pause ends, whereas the event has the time at which it began.
             resumed_ms = line["time_ms"]
+        # A later line "follow" does not say which role the peer gives up, so remember it.
         if name in ("pre-candidate", "candidate", "leader"):
             is_candidate = name != "leader"
         yield event
 
 
 def _belongs_to_another_event(name: str) -> bool:
+    # "alive", `UNREACHABLE` and the last heartbeat or answer date a crash. `EXPLAINING` lines give the cause of an
+    # election or a step-down, `FACTS` describe a start, and the rest an installed snapshot.
     if name in ("alive", UNREACHABLE) or name in EXPLAINING or name.startswith(FACTS):
         return True
     return any(numbers_in(name, form) for form in (LAST_HEARTBEAT, LAST_ANSWER, SNAPSHOT_AT, SNAPSHOT_REPLACES))

@@ -95,6 +95,7 @@ def _of_cluster(
     heads = dict(read_each(lambda place: (place, heading_of(place)), places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
     gids = sorted({head.gid for head in heads.values()})
+    # Group 0, the controllers, is asked only if no shard group is at hand.
     shard_gids = [gid for gid in gids if gid]
     histories = [_history_of(gid, heads) for gid in shard_gids or gids]
     groups: dict[int, KeyHistory] = {}
@@ -106,6 +107,7 @@ def _of_cluster(
         raise errors[0] if errors else Unreadable(path, "it has no directory of a peer", UNREACHABLE)
 
     holders = {gid: group for gid, group in groups.items() if _has_had_the_shard(group)}
+    # If no group at hand has had the shard, any answer will do to say so.
     owner = max((holders or groups).values(), key=_claim)
     answer = _across_groups(owner, list(holders.values()), limits, errors)
     if not shard_gids:  # the key is a record of the controllers, which is in no shard
@@ -139,6 +141,7 @@ def _across_groups(
     placed = merge(*map(_in_order, holders), key=itemgetter(0))
     operations = list(_expiring_once(row for _, row in placed))
     _place_live_copies(operations)
+    # A peer that is only out of reach may be intact. Any other error is damage.
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(group.damaged for group in holders)
     borrowed = any(group.is_borrowed for group in holders)
     return KeyHistory(owner.head, operations, owner.present, owner.now, all_limits, damaged, is_borrowed=borrowed)
@@ -163,6 +166,7 @@ def _place_live_copies(operations: list[Row]) -> None:
     for position, copy in copies:
         carried = _version_after(copy)
         target = position
+        # It passes only operations on the key: the steps of moves are ordered by their changes, not by clocks.
         while target and (row := operations[target - 1])["command"] in _ON_KEYS and row["time_ms"] > copy["time_ms"]:
             if carried is not None and carried == _version_after(row):
                 break  # it carries this write, so it came later, whatever the clocks say
@@ -211,11 +215,14 @@ def _answers(
 ) -> dict[Path, KeyHistory]:
     """Ask the peers of a group. Those that cannot be read add to `errors`."""
     answers: dict[Path, KeyHistory] = {}
+    # A peer may borrow from an earlier answer (`twin`) only if no log is damaged or forked. That check reads all logs,
+    # so it waits until there is an answer to borrow from.
     logs_agree = cache(lambda: bool(agreeing_logs(history.places)) and not history.conflicts)
     for label, place in history.places.items():
         name = label if label != place.name and place.is_dir() else ""  # only copies with one name need a label
         twin = _twin(history, place, heads[place], answers) if answers and logs_agree() else None
         try:
+            # Only the first replay reports progress: the others mostly borrow from it.
             answer = peer_history(AtHand(place, history), question, name, twin, unwatched if answers else progress)
         except Unreadable as error:
             errors.append(error)
@@ -253,11 +260,13 @@ def _joined(
     stored = max(max(heads[place].applied.index, answer.head["first"] - 1) for place, answer in by_place.items())
     operations = history.join((row for answer in answers for row in answer.operations), _identity, _certainty)
     limits = _limits_of_group(answers, stored)
+    # A fork after the key's last operation puts none of the listed ones in doubt.
     disputes = [
         f"{one} and {other} have committed different things at index {index}: see `shardkv inspect DIR`"
         for index, one, other in (history.conflicts if operations else ())
         if index <= operations[-1]["index"]
     ]
+    # `now` is the key after all committed entries, or None if the peer cannot compute that. The highest index wins.
     best = max(answers, key=lambda answer: answer.now["at"][1] if answer.now else -1)
     damaged = bool(disputes) or any(answer.damaged for answer in answers)
     borrowed = any(answer.is_borrowed for answer in answers)

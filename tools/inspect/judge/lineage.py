@@ -215,8 +215,11 @@ class Branch:
             self.cut = -1 if point is None else point.step
         count_if_cancelled = first_count(stretch.end.brought_by)
         move_was_cancelled = self.last.changes < count_if_cancelled and continues(count_if_cancelled, first.changes)
+        # The target may not have heard of the cancellation. Then only the line's count, which has jumped, shows it.
         if stretch.end.how == "revoked" or move_was_cancelled:
             # The line went on without this move, so all that was written here since the install is off it.
+            # An `installed` stretch begins with the install. Any other begins later, with a stored state that may
+            # already have such writes, so the install is looked up in the entries before it.
             if stretch.installed:
                 self._after = self.first.at
                 self.cut = 0
@@ -224,8 +227,10 @@ class Branch:
                 self._after = self._ledger.served_from(stretch, stretch.end.brought_by)
                 self.cut = -1
         if self.jumped:
+            # On the line, the parting is the entry with which its group began to serve the shard after the jump.
             self._line_after = self._ledger.served_from(self.line.parts[0][0], self._jump)
             line_begins_at_our_jump = self.line.begins_with_a_jump and continues(first_count(self._jump), first.changes)
+            # A backup has no index in this log. But if the line begins with its very state, the keys show the step.
             may_be_from_backup = self._origin is not None and self._origin.last is None
             if line_begins_at_our_jump and may_be_from_backup:
                 self.cut = min(self.cut, self._last_step_like_the_backup())
@@ -300,23 +305,28 @@ class Branch:
         ours = self.cell(key)
         theirs = self.line.cell(key, self._place)
         hints = self._hints(key)
+        # Step 0 is no write: it is the state with which the stretch begins.
         written_off_the_line = ours.step > max(self.cut, 0)
         if written_off_the_line or self._is_proved(key):
             return True
         if hints == [] and not ours.step:  # all entries since the parting are left, and none names the key
             return False
+        # `same` compares value and version. A backup moves times of expiry, so only having one or not is compared.
         if ours.same(theirs) and (ours.value is None or bool(ours.expires_ms) == bool(theirs.expires_ms)):
             # Equal states prove nothing if each side may have got there by a write of its own.
             both_may_have_written = hints and not self._is_untouched(key)
+            # The doubt is raised only for a key that the cluster still has.
             return None if both_may_have_written and self.line.now(key).value is not None else False
         return self._is_difference_a_loss(key, ours, theirs, hints)
 
     def _is_difference_a_loss(self, key: bytes, ours: Cell, theirs: Cell, hints: list[Hint] | None) -> bool | None:
         """Decide whether a key differs from the line because of a write here. None if nothing proves it either way."""
         line_left_it_alone = self._is_untouched(key)
+        # A delete here would have removed the key's version at the parting. If that is unknown, it was at least 1.
         lowest_version = theirs.version if line_left_it_alone else 1
         if ours.value is None and (lowest_version > self.last.removed or has_expired(theirs, self.stretch)):
             return False  # nobody has deleted it here: no removal has a number that high, or it has only expired
+        # The line has had this very state at another point, so it has not missed the write.
         if not ours.same(theirs) and self.line.has_had(key, ours):
             return False
         line_got_no_entry = self._after == 0  # the shard was recovered empty
@@ -325,6 +335,8 @@ class Branch:
         if not line_left_it_alone:  # the difference may be the line's own write
             return None
         differs_in_time = ours.value is not None and theirs.value is not None  # an older version, or another expiry
+        # So the difference is from this side, if an entry here names the key. Without one, it takes a stretch that is
+        # known to have been given up with writes, and a key that only one side has.
         if hints or (self.is_off and self.jumped and not differs_in_time):
             return True
         return None
@@ -341,8 +353,10 @@ class Branch:
             both_exist = theirs.value is not None and ours.value is not None
             theirs_is_newer = both_exist and theirs.version >= ours.version > 0 and not theirs.same(ours)
             return "yes" if theirs_is_newer or _has_put(self._line_hints(key) or (), theirs) else "unknown"
+        # `spared_after` sees deletes in vain from `_place` on. Before it, a hint that left the key missing may be one.
         if self.line.spared_after(key, self._place) or (theirs.value is None and self._line_hints(key)):
             return "unknown"  # a delete may have found no key; without the loss, it would have removed it
+        # `backup_ms` is 0 unless the shard was recovered from a backup, and a write in a snapshot has no time.
         if self._origin and ours.time_ms and ours.time_ms < self._origin.backup_ms:
             return "unknown"  # the backup may have had this write, and a later one that has undone it
         return "no"
@@ -357,13 +371,16 @@ class Branch:
     def _is_untouched(self, key: bytes) -> bool:
         """Return whether the line has certainly not written a key between the parting and `_place`."""
         line, first = self.line, self.line.first
+        # `_place` is the parting itself, so nothing lies between them.
         if self._at_parting:
             return True
+        # The parting may be anywhere before `_place`, so any write since the line's first point, (0, 0), may follow it.
         if self._place != (0, 0) and line.written_after(key, (0, 0)) != "no":
             return False
 
         # What remains is the time between the parting and the line's first point, of which no state is left.
         theirs = line.cell(key, (0, 0))
+        # `removed` is the number of the shard's last removal. At 0, a missing key cannot have been written and deleted.
         never_existed = theirs.value is None and first.removed == 0
         if self._line_hints(key) == [] or never_existed:
             return True
@@ -372,6 +389,7 @@ class Branch:
         if theirs.value is None:
             return follows_our_jump and line.is_jump(first.removed)  # nothing was removed since the jump
         if self._after is not None and self.cut >= 0:
+            # This stretch has the state at the parting. No version comes back, so an equal state was not written since.
             at_parting = self._ledger.cell(self.stretch, key, self.cut)
             return at_parting.same(theirs) and bool(at_parting.expires_ms) == bool(theirs.expires_ms)
         # A write after a recovery would have got a version above the floor.

@@ -99,13 +99,17 @@ def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: 
 
 def _side_of(group: Group) -> tuple[Log | None, bool]:
     """Return the log that stands for a group, and whether enough voters are at hand to be sure of it."""
+    # `shards` is None without a state that the log continues. A peer `counts` unless it is recovering or forming, and a
+    # learner has no vote either.
     usable = [log for log in group.later if log.facts.shards is not None]
     voters = [log for log in usable if log.shape.counts and not group.learns(log.shape.peer)]
+    # `spare` is the largest minority, or -1 if no disk names the voters.
     majority = group.size - max(group.spare, 0)
 
     def opponents(log: Log) -> int:
         return sum(contradict(log, voter) for voter in voters)
 
+    # After a fork, a log that a majority contradicts is not the cluster's. Without any voter, the others give a guess.
     not_outvoted = [log for log in voters if opponents(log) < majority]
     candidates = sorted(not_outvoted or usable, key=lambda log: log.shape.last)
     if not candidates:
@@ -121,6 +125,7 @@ class _Search:
         self.ledger = Ledger()
         self.limits: list[str] = []
         disks = survey([*scope.places, *scope.aside])
+        # A disk has no owner if it cannot be read.
         if all(disk.owner is None for disk in disks):
             verdict = command("shardkv inspect verdict", scope.given[0])
             fail(f"{scope.given[0]}: no directory of a peer can be read, see `{verdict}`", UNREACHABLE)
@@ -165,10 +170,12 @@ class _Search:
         """Keep, of several directories of one peer, the first with the peer's name: that one is in use, however old."""
         homes: dict[object, Disk] = {}  # by cluster, group and peer, whatever the incarnation
         for disk in disks:
+            # Neither an unreadable disk nor one under another name is a home. They stay, unless their peer has one.
             if disk.owner is None or disk.place.name != disk.owner.name:
                 continue
             home = homes.setdefault(disk.owner[:3], disk)
             given = next((path for path in scope.given if home.place.is_relative_to(path)), home.place)
+            # Equal owners have one incarnation too. Otherwise one disk has replaced the other.
             is_copy = home is not disk and home.owner == disk.owner
             if is_copy and disk.place.is_relative_to(given):  # one path has led to both, so the choice is a guess
                 self.limits.append(
@@ -195,7 +202,9 @@ class _Search:
         """Fill `sides` and `sure`, and add a limit for each group of which too little is at hand."""
         if self.stage is None:
             self.limits.append("no controller can be read, so it is not known which groups there are")
+        # `targets` are the groups of an unfinished change, which may already serve shards.
         expected = {*self.stage.groups, *self.stage.targets} if self.stage else set()
+        # Controllers (0) store no keys, and a retired group is no longer part of the cluster, so neither has a side.
         for gid in sorted({*self.members.groups, *expected} - {0, *self.retired}):
             log, sure = _side_of(self.members.groups.get(gid, Group(gid, ())))
             if log is not None:
@@ -218,11 +227,15 @@ class _Search:
             if gid == 0:  # controllers store no keys
                 continue
             words = of_these_disks({disk.place: last_words(disk.place) for disk in group.disks}, group.disks)
+            # The relapse of one peer is a note. Only that of a majority can lose writes.
             losses = [finding for finding in relapses(group, words) if finding.severity != "note"]
             of_peers = []
             for disk in group.disks:
+                # Its other findings, such as why a peer died, show no loss.
                 of_peers += [finding for finding in own_log(disk, words[disk.place]) if finding.kind == "rolled-back"]
+            # Listed writes already account for a mismatch between the group's disks.
             if group.gid not in shown:
+                # "diverged" peers have the same entries and only different states, so no write is lost.
                 compared = [finding for finding in cross_check(group) if finding.kind != "diverged"]
                 of_peers += [finding for finding in compared if finding.place != group.place]
                 losses += [finding for finding in compared if finding.place == group.place]
@@ -272,6 +285,7 @@ class _Search:
     def _is_past(self, log: Log) -> bool:
         """Return whether the side of its group provably continues the history of a log."""
         side = self.sides.get(_gid(log.disk))
+        # A disk has no outline if a part of it cannot be read, and then nothing is proved.
         if side is None or not {side.place, log.disk.place} <= self.outlines.keys():
             return False
         if side is log.disk:
@@ -291,11 +305,13 @@ class _Search:
         peer, incarnation = log.shape.peer, log.shape.incarnation
         has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
         group = self.members.groups[_gid(side)]
+        # A witness is a voter on the cluster's side that ran at this log's last write, and has committed beyond it.
         witnesses = sum(
             ran_through(other.facts.journal, ours.time_ms)
             for other in group.logs
             if other.shape.commit > ours.last and not contradict(other, present) and not group.learns(other.shape.peer)
         )
+        # If it is no member and the group does not know that it left, the group may have gone back behind it.
         return (has_left or self._is_member(log)) and 2 * witnesses > group.size
 
     def _leads_to(self, one: Disk, other: Disk, through: int) -> bool | None:
@@ -328,6 +344,7 @@ class _Search:
 
         The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all.
         """
+        # A side gives the cluster's present state. A disk without an outline cannot be shown to equal another.
         needed = {log.disk.place: log for log in logs if self._is_side(log.disk) or log.disk.place not in self.outlines}
         others = [log for log in logs if log.disk.place not in needed]
         for log in sorted(others, key=lambda log: self.outlines[log.disk.place].replays_from):
@@ -340,6 +357,7 @@ class _Search:
     def _tells_all_of(self, one: Log, other: Log) -> bool:
         ours, theirs = self.outlines.get(one.disk.place), self.outlines[other.disk.place]
         alike = {(_gid(log.disk), log.shape.last, self._is_member(log), self._committed(log)) for log in (one, other)}
+        # Exports may reach further back than the outline shows.
         if ours is None or len(alike) > 1 or theirs.has_exports:
             return False
         reaches = ours.first <= theirs.first and ours.replays_from <= theirs.replays_from
@@ -355,6 +373,7 @@ class _Search:
         """Yield a limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
         for span in self.ledger.unreplayed:
             stretches = [stretch for stretch in self.ledger.stretches if stretch.shard == span.shard]
+            # Another disk of the group may have followed the same copy past these writes, up to the same move.
             is_replayed_elsewhere = any(
                 (stretch.gid, stretch.end.num) == (span.gid, span.num)
                 and stretch.end.how != "gap"
@@ -367,7 +386,9 @@ class _Search:
             of_cluster = (stretch for stretch in stretches if self._is_side(stretch.disk))
             went_back = bool(stretches) and all(stretch.end.num < span.num for stretch in of_cluster)
             recovered = any(count > first_count(span.num) for count in self._recoveries(span.shard))
+            # The move may be in a history that its group has lost. A retired group has no side, so it is never in `past`.
             is_off = span.disk.place not in self.past and span.gid not in self.retired
+            # A revoked copy was deleted without handing its writes on.
             if span.revoked or went_back or recovered or is_off:
                 log = command("shardkv inspect log", span.disk.place, "--shard", str(span.shard))
                 yield (
@@ -408,20 +429,25 @@ class _Search:
 
     def _compare(self, stretches: list[Stretch], lost: _Pile, kept: _Pile) -> bool:
         """Compare the stretches of one shard, and fill the piles. Return False if that needs an owner, and there is none."""
+        # A stretch is "held" if the group still has the shard at the end of that log.
         held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_side(stretch.disk)]
         owner = max(held, key=self._claim, default=None)
         if owner is None:
             return all(map(self._has_ended_empty, stretches))  # then there was nothing to lose
+        # These copies came by the move for which the owner froze the shard, or later. `committed` counts their
+        # committed steps, and is -1 if not even their beginning is committed.
         successors = (stretch for stretch in stretches if stretch.end.brought_by >= owner.end.num)
         if owner.end.frozen and any(stretch.committed > 0 for stretch in successors):
             return False  # it has gone on at a group that is lost, and a recovery may still take it from there
 
         line = Line(self.ledger, owner, stretches)
         now = self.ledger.point(owner, LAST).changes
+        # A stretch of which nothing is committed has no acknowledged write to lose.
         others = (stretch for stretch in stretches if stretch is not owner and stretch.committed >= 0)
         branches = [Branch(line, stretch, self._origin(stretch)) for stretch in others]
         starts = [*(self.ledger.point(stretch, 0).changes for stretch in stretches), *self._recoveries(owner.shard)]
         for branch in branches:
+            # The count jumps at each recovery or cancelled move. A second one may have lost later writes of these keys.
             jumped_twice = any(has_jumped(branch.last.changes, count) and has_jumped(count, now) for count in starts)
             lost.add(branch, doubtful=self._is_doubtful(branch), again=jumped_twice)
             self._note_undecided_writes(branch)
@@ -435,6 +461,7 @@ class _Search:
         return True
 
     def _has_ended_empty(self, stretch: Stretch) -> bool:
+        # The hash of a shard without keys is zero.
         return stretch.end.how != "held" and self.ledger.point(stretch, LAST).hash == "0" * 32
 
     def _is_doubtful(self, branch: Branch) -> bool:
@@ -476,9 +503,11 @@ class _Search:
         if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
             return None
         for _, num, text in self.stage.repairs:
+            # Skip repairs from before the stretch's end, and those that did not recover this shard from a lost group.
             if num <= stretch.end.num or (source := source_of(text, stretch.shard)) is None:
                 continue
             if source.last is None or source.gid != stretch.gid:  # the copy was not made from this group's log
+                # An empty shard has none of this log's entries. Of a backup or another group's copy, that is unknown.
                 return Origin(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
             at_hand = any(
                 self.logs[other.disk.place].shape.last == source.last
@@ -554,6 +583,8 @@ class _Pile(Collection[LostWrite]):
         for state, write in writes.items():
             if write is None:
                 continue
+            # Rivals hold another lost state of the key. One is harmless only if it lists no write, and was given up
+            # before this branch began.
             ours = [branch for branch, _ in by_state[state]]
             rivals = [(branch, writes[other]) for other in by_state if other != state for branch, _ in by_state[other]]
             if any(_has_written_after(key, rival, ours) for rival, _ in rivals):
@@ -601,6 +632,7 @@ class _Pile(Collection[LostWrite]):
 
         def follows(other: Branch) -> bool:
             if point := self._ledger.last_with(other.stretch, end.hash, end.changes, end.changes):
+                # It passes through this branch's end, and continues it only if it has committed more.
                 return point.step < other.stretch.committed
             # Without a shared point, a later stretch of the same group follows unless their logs are forked.
             behind_a_gap = other.stretch.gid == stretch.gid and other.first.changes > end.changes
@@ -621,14 +653,17 @@ class _Pile(Collection[LostWrite]):
         stretch = branch.stretch
         cell = branch.lost_cell(key)
         now = branch.line.now(key)
+        # A lost delete, or a lost value that has expired, would leave the key missing too.
         if now.value is None and (cell.value is None or has_expired(cell, stretch)):
             return None
+        # "yes" and "no" each rest on a proof, so one branch is enough. A proved write outweighs the rest.
         words = {word for _, word in said}
         since: Since = "unknown"
         if "yes" in words:
             since = "yes"
         elif "no" in words and branch.line.owner.gid in self._search.sure:  # else a later write may be on other disks
             since = "no"
+        # The expiry is in the shard's own time, which is `ahead_ms` ahead of its group's. 0 means never.
         expires_ms = cell.expires_ms - stretch.end.ahead_ms if cell.expires_ms else None
         peers = tuple(sorted({label for branch, _ in said for label in self._search.holders(branch.stretch)}))
         written = cell.value, expires_ms, cell.author, cell.time_ms, since

@@ -49,6 +49,7 @@ class Members:
 
 def sort_out(disks: Sequence[Disk], scope: Scope) -> Members:
     """Sort disks into members, twins and old disks, and report foreign, copied, misplaced and replaced ones."""
+    # An unreadable disk has no owner. `scope.aside` are those that a replacement or a removal has set aside.
     owned = [(disk, disk.owner) for disk in disks if disk.owner is not None and disk.place not in scope.aside]
     in_manifest = next((folder.cluster for folder in scope.folders if folder.cluster), None)
     members = Members(_main_cluster(owned, in_manifest))
@@ -90,6 +91,7 @@ def _form_groups(members: Members, in_use: Owned) -> None:
         members.groups[gid] = Group(gid, [chosen[key] for key in sorted(chosen) if key[0] == gid])
     for disk, owner in in_use:
         member = chosen[owner.gid, owner.peer]
+        # The owner includes the incarnation, so an earlier disk of the same peer is no twin.
         is_twin = member is not disk and member.owner == owner
         if is_twin:
             members.twins.setdefault(owner.gid, []).append(disk)
@@ -147,6 +149,7 @@ def _choose_between_copies(original: Disk, copy: Disk, owner: Owner, *, is_forke
         return suspects, member_text.KEEP_BOTH
     for old, new in ((original, copy), (copy, original)):
         if _is_newer(new, old) and new.label in suspects:  # moving the suspects away would give up the newer copy
+            # If the older one has the peer's name, the newer one has to move too: into its place.
             to_move = (old.label, new.label) if original_is_home else (old.label,)
             return to_move, member_text.keep_newer(old, new, owner)
     return suspects, member_text.move_either(suspects)
@@ -209,10 +212,13 @@ def _newest_incarnations(
 def _replaced(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
     """Yield the place and the fault of each undamaged disk whose peer has a greater incarnation by now."""
     for disk, owner in owned:
+        # The shape also counts an incarnation that the disk's own log has committed for this peer, which may be greater.
         own = disk.facts.shape.incarnation if disk.facts and disk.facts.shape else owner.incarnation
         number, source = newest.get(owner.name, (0, ""))
+        # A damaged disk is left to the check of damage, which skips old disks.
         if number > own and not disk.damage:
-            by_renewal = number - own >= NEAR and owner.gid == 0  # a replacement's incarnation would be near
+            # Only controllers (group 0) are renewed. A replacement's incarnation would be within `NEAR` of a member's.
+            by_renewal = number - own >= NEAR and owner.gid == 0
             yield disk.place, member_text.replaced(disk, owner, own, number, source, by_renewal=by_renewal)
 
 
@@ -233,11 +239,14 @@ def _renewed(owned: Owned) -> Iterator[Old]:
     """
     controllers = [(disk, owner) for disk, owner in owned if owner.gid == 0]
     memberships = [_voter_incarnations(disk) for disk, _ in controllers]
+    # Each renewal raises all incarnations, so the present membership is the one whose lowest is the greatest.
     present = max(filter(None, memberships), key=min, default=[0])
     for (disk, owner), voters in zip(controllers, memberships, strict=True):
         # Its own incarnation is not enough: a controller that was removed earlier may have a greater one than the new ones.
         incarnations = [owner.incarnation, *voters]
+        # A peer that is added or replaced gets an incarnation within `NEAR` of a member's.
         is_related = any(abs(ours - theirs) < NEAR for ours, theirs in product(incarnations, present))
+        # An unrelated disk with greater incarnations is newer than that membership, not older.
         if not is_related and min(incarnations) < min(present):
             yield Old(disk, "renewal")
 
@@ -265,6 +274,7 @@ def absent(
     disks: Sequence[Disk], scope: Scope, groups: Mapping[int, Group], known: InForce | None
 ) -> Iterator[Finding]:
     """Report the members without a disk: as lost if they belong in a directory that was given, otherwise as not seen."""
+    # `known` is None if no controller can be read. A retired group was given up, so its disks are not missed.
     retired = known.stage.retired if known else frozenset()
     configured = known.stage.groups if known else {}
     sizes = _group_sizes(groups, configured, retired)
@@ -286,6 +296,7 @@ def absent(
 
     # Every cluster has controllers, even if nothing at hand names them. A folder or a kvsrv has no groups.
     lacks_controllers = bool(groups) and 0 not in groups
+    # One that is at hand but unreadable, or lost, has a finding of its own.
     controllers_unseen = lacks_controllers and not any(gid_in(name) == 0 for name in (*present, *lost.values()))
     if unseen or controllers_unseen:
         yield member_text.not_seen(unseen, controllers=controllers_unseen)
@@ -309,6 +320,7 @@ def _names_at_hand(disks: Sequence[Disk], groups: Mapping[int, Group]) -> set[st
 
 def _expected_names(gid: int, size: int, groups: Mapping[int, Group], scope: Scope) -> list[str]:
     """Name the voters of a group, from the best source that knows any."""
+    # `needed` are the voters by the group's own logs, except those that an open change adds or removes.
     if gid in groups and groups[gid].needed:
         return [peer_name(gid, peer) for peer in sorted(groups[gid].needed)]
     if in_manifests := [name for folder in scope.folders for name in folder.incarnations if gid_in(name) == gid]:
@@ -346,6 +358,7 @@ def made_again(group: Group) -> Iterator[Finding]:
     """Report the new disks of members that the group knows with another disk."""
     refused = [(log, witness) for log in group.later if (witness := _who_refuses(log, group))]
     refused_labels = {log.label for log, _ in refused}
+    # A refused disk has no damage, but is no part of the majority that a replacement needs.
     intact = [label for label in group.intact if label not in refused_labels]
     for log, witness in refused:
         yield member_text.made_again(group, log, witness.label, intact)
@@ -355,7 +368,8 @@ def _who_refuses(log: Log, group: Group) -> Log | None:
     """Find a peer that has bootstrapped the group without this disk, by the rule of `membership.next_disk_ids`."""
     peer = log.shape.peer
     ids = log.facts.disk_ids
-    if log.facts.mode != "forming" or peer not in ids:  # a peer of an older release tells no ids
+    # A new disk stays "forming" until its group accepts it. A peer of an older release tells no ids.
+    if log.facts.mode != "forming" or peer not in ids:
         return None
     for other in group.logs:
         if other.disk is log.disk:

@@ -65,6 +65,7 @@ def _is_given_up(old: Old, group: Group) -> bool:
 
 def given_up(known: InForce | None, disks: Sequence[Disk], cluster: str | None) -> Iterator[Finding]:
     """Yield a note for each retired group. `disks` are theirs."""
+    # Only the controllers know which groups are retired, and none of them could be read.
     if known is None:
         return
     for gid in sorted(known.stage.retired):
@@ -77,6 +78,7 @@ def accepted_loss(
     scope: Scope, members: Members, known: InForce | None, retired: Sequence[Disk], faults: Sequence[Finding]
 ) -> Iterator[Finding]:
     """Report what the operator has given up, with the number of lost keys. `retired` are the disks of retired groups."""
+    # `known` is None if no controller can be read. Then only the old disks can show an accepted loss.
     gids = _former_holders(members, known, retired) if known else set()
     abandoned = []
     for old in members.old:
@@ -93,11 +95,13 @@ def accepted_loss(
     # The controllers forget `--accept-loss` at the next change. Then only the lost keys show it, or, if not all writes
     # can be read, the entry that has revoked the shard.
     if deeds or keys.total or (revoked and keys.limits):
+        # Running peers do not replay their logs for a caller, so over the network a count of 0 means nothing.
         yield old_text.accepted_loss(deeds, keys, over_network=any(map(is_address, scope.places)))
 
 
 def _former_holders(members: Members, known: InForce, retired: Sequence[Disk]) -> set[int]:
     """Return the groups in which a finished recovery or a cancelled move may have left writes behind."""
+    # A retired group leaves the configuration when its recovery is finished.
     recovered = {disk.owner.gid for disk in retired if disk.owner and disk.owner.gid not in known.stage.groups}
     return recovered | {gid for gid, group in members.groups.items() if has_a_stray_copy(group, known)}
 

@@ -26,10 +26,12 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
     """Report what `verify` has found in one directory, with all damage as one finding. `whole`: it is in a whole cluster."""
     place = str(disk.place)
     damages = disk.damage
+    # These are a half-installed snapshot, or an empty state behind a compacted log. The peer mends both when it runs.
     left_by_crash = [text for text in disk.problems if text not in damages]
     yield from (Finding("note", "needs-snapshot", place, text) for text in left_by_crash)
     yield from _cut_entries(disk, group)
-    if disk.facts and disk.facts.past_damage:  # only a note, since a power cut can cause it
+    # past/ keeps compacted entries. Damage there is only a note: a power cut can cause it, and the peer needs none of it.
+    if disk.facts and disk.facts.past_damage:
         yield peer_text.corrupt_past(disk, disk.facts.past_damage)
     if not damages:
         yield from _reservations(disk)
@@ -44,14 +46,17 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
 
 def _reservations(disk: Disk) -> Iterator[Finding]:
     """Report why a disk without damage may still not be fine."""
+    # A peer makes such a copy if its files are deleted, moved or replaced while it runs.
     if (copy := rescued_copy(disk.place)) is not None:
         if is_marked(copy):  # the copy is the peer's newest disk, and not the files that were read
             yield peer_text.rescued(disk, copy)
         else:
             yield peer_text.unread_copy(disk, copy)
     if disk.facts is None:
+        # Only a running peer of an older release tells neither damage nor facts.
         yield peer_text.older_release(disk)
     elif disk.facts.own_machine:
+        # The state of a user's own state machine is checked only by its checksums.
         yield peer_text.own_machine(disk)
 
 
@@ -76,12 +81,14 @@ def _no_log_replaces_cut(disk: Disk, group: Group) -> bool:
 def _missing_databases(disk: Disk) -> list[str]:
     """Return the databases of a peer that have no file, if that is why it cannot be opened."""
     folders = [name for name in ("log", "state") if is_folder(disk.place / name)]
+    # A directory that has lost both databases is still known by a peer's name, server-GID-PEER.
     is_peer = folders or (split_name(disk.place.name) and is_folder(disk.place))
     if disk.opened or not is_peer:
         return []
     if not all(os.access(disk.place / name, os.X_OK) for name in (".", *folders)):
         return []  # the files may be there, where this user cannot look
-    may_have_no_log = folders == ["state"] and not disk.log_missing  # a folder or a kvsrv
+    # A folder of `shardkv.open` and a kvsrv have only state/. `log_missing` says that this state had a log beside it.
+    may_have_no_log = folders == ["state"] and not disk.log_missing
     needed = ["state"] if may_have_no_log else ["log", "state"]
     return [name for name in needed if not (disk.place / name / DATA_FILE).is_file()]
 
@@ -89,6 +96,7 @@ def _missing_databases(disk: Disk) -> list[str]:
 def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> str:
     """Choose the advice for a damaged disk, by where else its data may be."""
     has_peer_name = split_name(by_its_name(disk.place).name) is not None
+    # The peer saved this copy when its files were deleted or replaced, so it may have everything.
     if copy := rescued_copy(disk.place):
         return peer_text.put_back(copy)
     if group is None and whole and not has_peer_name:  # a damaged stray copy is no reason to restore a backup
@@ -96,9 +104,11 @@ def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> 
 
     state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
     salvage = peer_text.salvage(disk, state_only=state_only)
+    # Those never had a log. But an unreadable state (no owner) cannot say so, and then a peer's name decides against it.
     is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
     if is_folder_or_kvsrv:
         return f"{peer_text.ONLY_DISK} {salvage}"
+    # All its fellow members would be here, so none of them can be read.
     if group is None and whole:
         return f"{peer_text.GROUP_UNREADABLE} {salvage}"
     if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):  # it was given without its group
@@ -117,6 +127,7 @@ def _choose_advice_in_group(disk: Disk, group: Group, kind: Kind) -> str:
         if is_compacted and all(_stateless(log) for log in group.logs):
             return peer_text.PUT_STATE_BACK
         return peer_text.START_FOR_NEW_STATE
+    # A start can repair corrupt records, but not the other kinds: missing files, or log/ and state/ that do not match.
     if kind == "damaged":
         return f"{peer_text.START_FOR_REPAIR} {if_lost}"
     return f"{peer_text.PUT_FILES_BACK} {if_lost}"
@@ -152,13 +163,16 @@ def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
     facts = disk.facts
     place = by_its_name(disk.place)
     death_is_logged = words is not None and words.dead
-    if facts is not None and facts.failed and not death_is_logged:  # a logged death is reported below
+    # `failed` are the databases whose last commit failed, which ends a peer. A logged death is reported below instead.
+    if facts is not None and facts.failed and not death_is_logged:
+        # A folder of `shardkv.open` has a cluster id of zeros.
         in_folder = disk.owner is not None and not any(bytes.fromhex(disk.owner.cluster))
         yield peer_text.failed_commit(disk, facts.failed, in_folder=in_folder)
     if words is None:
         return
     if words.unreadable:
         yield peer_text.unreadable_events(disk, words)
+    # A running peer has got over that error, even if its log of events shows no later start.
     runs_again = facts is not None and facts.running
     if death_is_logged and not runs_again:
         yield peer_text.died(disk, place, words)
@@ -196,6 +210,7 @@ def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[F
         yield peer_text.all_relapsed(group, together, in_doubt=any(relapse.ahead for _, _, relapse in together))
         return
     # A majority may have elected a leader before one of them was filled again. The disks agree either way.
+    # A size of 0 means that no disk names the voters.
     if group.size and 2 * len(relapsed) > group.size:
         certain = sum(_has_certain_relapse(events) for _, events in relapsed)
         suspects = tuple(disk.label for disk, _ in relapsed)
@@ -236,6 +251,7 @@ def crashes(groups: Iterable[Group], places: int, words: Mapping[Path, LastWords
     crashed = []
     for group in groups:
         for log in group.logs:
+            # `failed` names the databases whose last commit failed. `own_log` reports both kinds of error.
             ended_with_error = log.disk.place in died or log.facts.failed
             if _was_cut_off(log) and not ended_with_error:
                 crashed.append(log.label)
@@ -264,6 +280,7 @@ def notes(group: Group) -> Iterator[Finding]:
 
 def _learners(group: Group) -> Iterator[Finding]:
     """Report each learner, or the change of it that is not known to be committed."""
+    # None of the group's logs can be read.
     if (newest := group.newest) is None:
         return
     logs = {log.shape.peer: log for log in group.logs}
@@ -277,6 +294,7 @@ def _learners(group: Group) -> Iterator[Finding]:
             yield peer_text.learner(group, name, logs.get(peer))
         elif peer in latest:
             yield peer_text.open_change(group, newest, "addition", name)
+        # It is no learner at the end of the log, so it has either become a voter or left.
         elif peer in dict(newest.shape.voters):
             yield peer_text.open_change(group, newest, "promotion", name)
         else:
@@ -301,6 +319,7 @@ def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:
     """Say why a peer does not vote, and how the end of its log differs from what is committed."""
     shape = log.shape
     commitment = group.commitment
+    # A forming peer is new, and waits for all members to answer. A recovering one waits for entries that it has lost.
     if log.facts.mode == "forming":
         yield "forming", peer_text.FORMING
     elif log.facts.mode == "recovering":
@@ -322,6 +341,7 @@ def _journal(log: Log) -> Iterator[tuple[Kind, str]]:
     if about_space := [line for line in last_run if line.name in ("no space", "space again")]:
         yield "no-space", peer_text.journal_line(about_space[-1])  # the last line says whether the shortage is over
     for line in last_run:
+        # The rest of such a name says what was repaired. Unlike a shortage, each repair or rollback is a note of its own.
         if line.name.startswith(REPAIRED):
             yield "repaired", peer_text.journal_line(line)
         elif line.name == "went back in time":

@@ -67,11 +67,13 @@ def _reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
 
 def shard_check(groups: Mapping[int, Group], known: InForce | None) -> Iterator[Finding]:
     """Yield a fault for each group, the controllers included, that is older than the others."""
+    # Group 0 is the controllers, which have no shards.
     shards = {gid: _stored(group) for gid, group in groups.items() if gid != 0}
     is_restoring = known is not None and known.stage.due == "restore"
     if 0 in groups and not is_restoring:  # a restore fills the groups first, so they are rightly ahead
         # The numbers of changes are compared only if the epochs show nothing.
         yield from list(_before_a_rebuild(groups)) or _old_controllers(groups[0], shards)
+    # Without controllers (`known` is None), a group is still shown to be old if another has taken over its shard.
     required = required_steps(known.changes if known else (), known.stage.current if known else None, shards)
     for gid in shards:
         if missed := _missed_steps(groups[gid], required.get(gid, {})):
@@ -118,6 +120,7 @@ def _before_a_rebuild(groups: Mapping[int, Group]) -> Iterator[Finding]:
     """Report controllers of a lower epoch than a group has seen, whatever the numbers of their changes."""
     if not (stages := _possible_stages(groups[0])):
         return
+    # Each rebuild of the controllers raises the epoch, and the groups store the one that they obey.
     epoch = max(stage.epoch for stage in stages)
     ahead = []
     for gid, group in groups.items():
@@ -153,6 +156,7 @@ def left_frozen(group: Group, known: InForce) -> set[int]:
     may_be_kept = {shard for facts in ahead for shard in facts.moves}  # by an entry that no stored state has yet
     owned = {shard for shard, gid in enumerate(known.stage.owners) if gid == group.gid}
     records = (newest.shards or {}).items()
+    # A greater number is that of a change which still runs, and rightly keeps the shard frozen.
     stuck = {shard for shard, record in records if record.state == "frozen" and record.num <= known.stage.current}
     return (stuck & owned) - may_be_kept
 
@@ -173,6 +177,7 @@ def has_a_stray_copy(group: Group, known: InForce) -> bool:
         is_ordinary_move = num > known.stage.current or (shard, num) in handed_over
         if may_have_served and not is_ordinary_move:
             return True
+    # A copy that `--accept-loss` has revoked is gone from the state. Only the entry that deleted it shows it.
     return any(facts.revokes for facts in peers)
 
 
@@ -183,7 +188,8 @@ def change_notes(groups: Mapping[int, Group], known: InForce | None) -> Iterator
     stage = known.stage
     if stage.posted > stage.current:
         yield cluster_text.unfinished_change(groups[0].place, stage, _progress(groups, stage.posted))
-    elif stage.cancelled or stage.open:  # a change that is over without all its moves was cancelled, too
+    # `open` shards are not where the last change wanted them. If it is over without those moves, it was cancelled too.
+    elif stage.cancelled or stage.open:
         yield cluster_text.cancelled_change(groups[0].place, stage)
 
 

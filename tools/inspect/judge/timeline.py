@@ -110,11 +110,13 @@ def _with_entries(journals: Sequence[Event], entries: Sequence[Event]) -> list[E
 
 def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list[Event]:
     """Say which configuration each controller had when it had caught up, if the entries at hand show that."""
+    # A configuration comes into force when its put of the record `current` is committed.
     in_force = [put for put, committed in _config_writes(group) if (put.record, committed) == ("current", "yes")]
     # A gap may hide a later configuration, so then only the entries that no peer has lost to compaction count.
     whole_from = max((trace.first for trace in group.traces.values()), default=0) if group.gaps(damaged=True) else 0
 
     def with_configuration(event: Event) -> Event:
+        # The peer had the entries up to the event's index, but none that a leader of a later term wrote there.
         nums = [put.num for put in in_force if whole_from <= put.index <= (event.index or 0) and put.term <= event.term]
         return replace(event, text=f"{event.text}: configuration {nums[-1]}") if nums else event
 
@@ -148,10 +150,12 @@ def _deposed(group: Sequence[Event]) -> Iterator[Event]:
                 elections.append((event, len(by_peer[event.peer])))
     elections.sort(key=lambda election: election[0].term)
     for (old, after), (new, _) in pairwise(elections):
+        # A peer that is elected again knows it, and two elections in one term are no succession.
         has_successor = old.term != new.term and old.peer != new.peer
         if not has_successor or new.cause == "hand-over":  # a leader that hands over knows its successor
             continue
         cause, end = _time_unaware(by_peer[old.peer][after:], new)
+        # A leader that has noticed at once needs no explanation. Without an `end`, it has never noticed.
         if end is None or end.time_ms > new.time_ms + AT_ONCE_MS:
             yield Event(
                 new.time_ms,
@@ -199,14 +203,17 @@ def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]
 def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: int) -> Iterator[tuple[int, str, str]]:
     """Yield (time, kind, text) for the steps of a change that `_log` does not show. Undated ones stand at `end_ms`."""
     num = config.num
+    # A rebuild or a recovery has made it, and `_entry` has no event for the record of that.
     if config.repair:
         yield config.posted_ms or end_ms, config.repair, f"configuration {num}: {config.note}"
+    # With the source "log", the entry that posted it is at hand, and is an event already.
     if config.posted_ms and config.source != "log":
         yield config.posted_ms, "config", f"configuration {num} is posted: {_owners(config.shards)}"
     if config.cancelled and config.cancelled_ms is None:  # only its entry would date a cancellation
         yield config.in_force_ms or end_ms, "cancel", f"change {num} was cancelled before this: {config.cancelled}"
     if config.in_force_ms and num not in logged_in_force:
         yield config.in_force_ms, "in-force", f"configuration {num} is in force"
+    # A post that is not known to be committed may never have begun a change.
     if not config.finished and config.committed:
         yield max(end_ms, config.posted_ms or 0), "unfinished", f"change {num} is not finished"
 
@@ -254,12 +261,15 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
     for trace in group:
         for note in trace.journal:
             name, term, time_ms = note["name"], note["term"], note["time_ms"]
+            # If no journal has the election, the line is compared with itself, which shows no difference.
             leader, led_ms = won.get(term, (trace.name, time_ms))
-            if name == "follow" and note["peer"] is not None:  # after the leader was elected
+            # A peer follows a leader only after its election. A line without a `peer` is a step-down, and proves nothing.
+            if name == "follow" and note["peer"] is not None:
                 yield leader, trace.name, led_ms - time_ms, led_ms, term
             elif name == "vote":  # before that, or a little later
                 yield trace.name, leader, time_ms - led_ms - LATE_VOTE_MS, time_ms, term
         for run, later in pairwise(trace.runs):  # a leader has the entries of earlier terms before it is elected
+            # An entry has its leader's time, so both leaders must be known to compare their clocks.
             if run["term"] in won and later["term"] in won:
                 behind, led_ms = won[later["term"]]
                 yield won[run["term"]][0], behind, run["to_ms"] - led_ms, run["to_ms"], run["term"]
@@ -270,10 +280,12 @@ def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Eve
     gid = group.gid
     led = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "leader")}
     followed = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "follow")}
+    # The later sources win: a leader's own journal, and above all the first entry of its term.
     leaders = followed | led | group.leaders
     promotions = dict(_promotions(group, disks))
     shown: set[tuple[str, str]] = set()
     for entry, committed, (kind, text) in _described_entries(group):
+        # `Elected` is a leader's first entry. It only stands in for a missing line "leader".
         is_in_a_journal = isinstance(entry, Elected) and entry.term in led
         if (kind, text) in shown or is_in_a_journal:
             continue
@@ -282,6 +294,7 @@ def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Eve
         leader = leaders.get(entry.term)
         name = _some_leader(group) if leader is None else peer_name(gid, leader)
         doubt = "" if isinstance(entry, Elected) else _DOUBTS[committed]  # an election is a fact without a commit
+        # A promotion's entry has no time, so it stands where its learner had caught up.
         order_ms = promotions.get((entry.term, entry.index), 0)
         yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
 
@@ -438,6 +451,7 @@ def _owners(shards: Iterable[int]) -> str:
 
 def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
     """Return all configurations that the controllers know, by number."""
+    # Group 0 is the controllers.
     if 0 not in groups:
         return []
     controllers = groups[0]
@@ -455,6 +469,7 @@ def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHis
     writes = [(record, committed) for record, committed in _config_writes(controllers) if committed != "no"]
     # Committed writes come first, because the first post of a number counts.
     for record, committed in sorted(writes, key=lambda write: write[1] != "yes"):
+        # `next` posts a change, which is shown even while in doubt. `current` puts it in force, but only if committed.
         if record.record == "next":
             _posted(record, configs, committed == "yes")
         elif record.record == "current" and committed == "yes":
@@ -521,6 +536,7 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
     for trace in traces:
         for record in trace.stored:
             finished = record.num <= in_force  # after a crash, the last one may not be in force yet
+            # A stored time of 0 is unknown.
             config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=finished)
             config.in_force_ms = (record.end_ms or None) if finished else None
             # The outcome of a request names no cause if an operator cancelled.
@@ -531,7 +547,9 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
 def _posted(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
     """Add a write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
     config = configs.setdefault(record.num, configuration_of(record, committed))
+    # `next` is written again to allow installs, and to cancel the change.
     is_post = not record.installs and not record.cancelled
+    # Two requests may post one number, and the first counts. The source is "log" once its post was seen here.
     lost_its_race = config.request != record.request
     is_repeated_post = is_post and config.source == "log"
     if lost_its_race or is_repeated_post:
@@ -540,7 +558,9 @@ def _posted(record: ConfigRecord, configs: dict[int, Configuration], committed: 
         config.source = "log"
         config.posted_ms = record.time_ms or None
         config.client = record.client
+        # A put outside a client's session has no sequence number.
         config.seq = record.seq if record.client else None
+    # A post in doubt is marked by `config.committed`. A cancellation has no such mark, so it must be certain.
     if record.cancelled and committed:
         config.cancelled = CANCELS[record.cancelled]
         config.cancelled_ms = config.cancelled_ms or record.time_ms or None

@@ -97,6 +97,7 @@ def _run_checks(reading: _Reading) -> list[Finding]:
 
     # 4. Say where the cluster stands. `_unchecked` must know whether anything is wrong so far, and `_next_steps` reads
     # from the faults which groups are down.
+    # The notes that merely name an old disk ("set-aside") wait for step 5.
     findings += (finding for finding in about_old_disks if finding.kind != "set-aside")
     findings += _unchecked(scope, members, findings)
     findings += shard_check.change_notes(members.groups, known)
@@ -307,9 +308,12 @@ def verify_places(
     rows: dict[str, Row] = {
         str(disk.place): {"findings": list(disk.problems), "opened": disk.opened, "unchecked": []} for disk in disks
     }
+    # The verdict repeats a disk's own problems as findings.
     already_listed = {(str(disk.place), text) for disk in disks for text in disk.problems}
     for finding in verdict.findings:
         if _concerns_verify(finding) and (finding.place, finding.text) not in already_listed:
+            # A place without a row, such as a group or a lost directory, counts as opened. Otherwise `verify` would
+            # exit as if it could not reach the place, and not with the code for a fault.
             row = rows.setdefault(finding.place, {"findings": [], "opened": True, "unchecked": []})
             row["findings" if finding.severity == "fault" else "unchecked"].append(finding.text)
     return [{"place": place, **row} for place, row in rows.items()], verdict.gaps

@@ -39,12 +39,14 @@ def _situation(
     disks: Sequence[Disk], scope: Scope, members: Members, known: InForce | None, earlier: Sequence[Finding]
 ) -> Situation:
     """Describe the cluster by its disks, and add what `cluster.toml` and the controllers say, if they are at hand."""
+    # An unreadable disk has no owner. No step can use it, nor a foreign, damaged or replaced one.
     ours = [(disk, disk.owner) for disk in disks if disk.owner and disk.owner.cluster == members.cluster]
     refused = {finding.place for finding in earlier if finding.kind == "replaced"}
     usable = [(disk, owner) for disk, owner in ours if not disk.damage and str(disk.place) not in refused]
     now = _from_disks(usable, members, earlier)
     if known is not None:
         now = _with_records(now, known.stage, usable)
+    # Only a folder with a readable `cluster.toml` names its cluster.
     if (folder := next((folder for folder in scope.folders if folder.cluster), None)) is not None:
         now = replace(
             now,
@@ -54,6 +56,7 @@ def _situation(
             highest=folder.highest,
             controllers=folder.controllers,
         )
+        # `unstarted` has the controllers' incarnations, unless the file records that they have run.
         if folder.unstarted and _await_their_start(folder.unstarted, ours, are_down=0 in now.down):
             now = _with_unstarted_controllers(now, folder.unstarted, usable)
     return replace(now, levels=_levels(members, {0, *now.members}))
@@ -100,9 +103,12 @@ def _await_their_start(incarnations: Sequence[int], ours: Owned, *, are_down: bo
 
     shapes = [disk.facts.shape for disk, owner in ours if owner.gid == 0 and disk.facts]
     # A new peer makes entry 1 itself. Any further entry is from a leader.
+    # A lower incarnation is that of a controller from before the renewal.
     elected = any(shape and shape.last.index > 1 and shape.incarnation >= min(incarnations) for shape in shapes)
     # The file that names them may be an old copy. So a group that has seen a rebuild is a sign too, unless they are down.
+    # Only a rebuild raises a group's `epoch` above 0.
     rebuilt = not are_down and any(disk.facts and disk.facts.epoch for disk, _ in ours)
+    # The controllers of a new cluster are unstarted too. Only `ctrl renew` marks their incarnations.
     return all(map(is_renewed, incarnations)) and not elected and not rebuilt
 
 
@@ -133,6 +139,7 @@ def _without_a_majority(members: Members, earlier: Sequence[Finding]) -> frozens
             lost_voters[gid] += 1
     # A group is not in `groups` if no disk of it could be read.
     down = {gid for gid, count in lost_voters.items() if gid not in groups or 2 * count >= groups[gid].size}
+    # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
     stateless = {finding.place for finding in earlier if finding.kind == "no-state"}
     return frozenset(down | {gid for gid, group in groups.items() if group.place in stateless})
 
@@ -152,6 +159,7 @@ def _lost_logs(members: Members, earlier: Sequence[Finding]) -> set[str]:
 def _blocking(members: Members) -> Iterator[str]:
     """Yield the names of the recovering voters of each group whose other voters are no majority."""
     for group in members.groups.values():
+        # They do not vote until a leader has filled them, and without them none is elected. A learner has no vote anyway.
         recovering = [log for log in group.logs if log.facts.mode == "recovering" and not group.learns(log.shape.peer)]
         if _has_certain_members(group) and group.leave_no_majority(recovering):
             yield from (log.disk.owner.name for log in recovering if log.disk.owner)
@@ -173,10 +181,12 @@ def _not_served(now: Situation, members: Members, known: InForce | None) -> Iter
     if known is not None:
         for outage, shards in _outages(now, members, known).items():
             yield cluster_text.not_served(shards, outage)
+    # A new client needs the configuration from the controllers, group 0. `members` includes a first change's groups.
     is_unconfigured = now.num == 0 and not now.members
     if 0 in now.down:
         yield cluster_text.no_new_clients("majority")
-    elif is_unconfigured and (now.due or now.has_a_past):  # otherwise the cluster is only new
+    # Unless a rebuild or a restore is `due`, or there has been a configuration before, the cluster is only new.
+    elif is_unconfigured and (now.due or now.has_a_past):
         yield cluster_text.no_new_clients("configuration")
 
 
@@ -186,6 +196,7 @@ def _outages(now: Situation, members: Members, known: InForce) -> dict[Outage, l
     stuck = {shard for group in members.groups.values() for shard in left_frozen(group, known)}
     shards: dict[Outage, list[int]] = defaultdict(list)
     for shard, gid in enumerate(known.stage.owners):
+        # A rebuild has gone on without the group, or a recovery has given it up.
         if gid in now.left_out | now.retired:
             shards[Outage("lost")].append(shard)
         elif gid in now.down - {0}:  # as an owner, 0 is no group, and not the controllers

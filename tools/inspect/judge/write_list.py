@@ -41,16 +41,21 @@ def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress
     heads = dict(read_each(lambda place: (place, heading_of(place)), scope.places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
     for place, head in heads.items():
+        # The writes are read from Raft logs, and a kvsrv or a folder has none.
         if head.store == "kvsrv":
             fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
+    # Group 0 is the controllers. A peer that could not be read may be of a shard group, so its error comes first.
     if not any(head.gid for head in heads.values()):
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
 
     known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
     unread = [error.message for error in errors] + [f"{lost.name} is missing or empty" for lost in scope.lost]
+    # `aside` are old disks, and `beside` are folders with more peers inside the cluster's directory.
     unread += [f"what {other} has: it was not read" for other in (*scope.aside, *scope.beside)]
     listing = runs_of_peers(heads, known, shards, prefix=prefix, unread=unread, progress=progress)
+    # A peer that is only out of reach may be intact. Any other error is damage.
     listing.damaged |= any(error.exit_code != UNREACHABLE for error in errors)
+    # A group has None if there is no time after which all its writes are known.
     some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
     if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
         fail("; ".join(listing.limits) or f"{path}: no log can be read", UNREACHABLE)
@@ -75,6 +80,7 @@ def runs_of_peers(
     # Prefer a peer of a shard group that knows the number of shards.
     place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
     groups = _shard_groups(head.cluster, heads, known)
+    # The controllers store the names of tokens. If none was given, `AtHand` looks beside the peer's directory.
     controllers = [path for path, peer in heads.items() if peer.gid == 0]
     names = token_names_of(controllers, head.cluster) if controllers else AtHand(place).token_names
     shards = shards or head.shard_count or AtHand(place).shards
@@ -82,6 +88,7 @@ def runs_of_peers(
     _note_forks(listing, groups)
     _note_former_groups(listing, groups, known)
     listing.limits += unread
+    # A run is `whole` only if it cannot have begun earlier, as it may have in an unknown group.
     if why := _why_groups_may_be_missing(known, heads):
         listing.limits.append(f"the writes of other groups: {why}, so the cluster may have more groups")
         for run in listing.runs:
@@ -92,6 +99,7 @@ def runs_of_peers(
 def _shard_groups(cluster: str, heads: Mapping[Path, PeerSummary], known: Sequence[Configuration]) -> Groups:
     """Return the history of each shard group at hand, and None for the other owners in the last configuration."""
     owners = known[-1].shards if known else ()
+    # As an owner, 0 means that no group has the shard. As a peer's group, it is the controllers.
     groups: dict[int, GroupHistory | None] = {gid: None for gid in owners if gid}
     for gid in {head.gid for head in heads.values()} - {0}:
         places = {str(place): place for place, head in heads.items() if head.gid == gid}
@@ -140,15 +148,18 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
     Return the chosen runs in order, how many such runs are left out, and a key prefix that covers the runs which
     overwrote or removed the key.
     """
+    # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
     wrote = [run for run in runs if run.to_key]
     latest = wrote[-SHOWN:]
     own = {*mass_runs_of_key(wrote), *latest}
+    # Neighbours are sought around the runs that destroyed a value, or else around any of its own, or else the key.
     suspects = [run for run in own if "destroyed" in run.to_key] or own
     ranges = {_range(run.prefix) for run in suspects} or {_range(key)}
     clients = {run.client for run in suspects}
 
     def is_neighbour(run: WriteRun) -> bool:
         lowest, highest = bytes.fromhex(run.lowest), bytes.fromhex(run.highest)
+        # The run's span of keys overlaps those with the prefix. `lowest` is cut, since it may itself begin with it.
         return run.client in clients or any(lowest[: len(prefix)] <= prefix <= highest for prefix in ranges)
 
     def distance_ms(run: WriteRun) -> int:
