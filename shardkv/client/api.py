@@ -182,12 +182,14 @@ class Client(ClientCore):
         """Do one step if its key has the version and this client holds the lock. Otherwise raise what has failed."""
         checks = [] if version is None else [Check(step.key, version)]
         if lock is not None:
+            # `Lock` and `SyncLock` both have `held`: a check that the lock's key still has the holder's version.
             if not isinstance(held := getattr(lock, "held", None), Check):
                 raise TypeError(f"a lock must be what `kv.lock(name, ttl)` returns, not {lock!r:.60}")
             checks.append(held)
         # If a check fails, the transaction reads the checked keys, the lock's first. They show which check it was.
         reads = tuple(GetStep(check.key) for check in reversed(checks))
         done = await self._run_transact(Transact(tuple(checks), (step,), reads), deadline_s)
+        # Here `held` is about all checks, not about the lock: the step was done.
         if done.held:
             return as_number(done.results[0])
         rows = [as_read(result) for result in done.results]

@@ -82,6 +82,7 @@ class AsyncioDriver:
             elif not call.future.done():  # otherwise it was cancelled
                 by_peer.setdefault(call.peer, []).append(call)
         for peer, peer_calls in by_peer.items():
+            # The connection that `call` found may have ended since, or another thread may have taken it.
             if (wire := self._held.get(peer) or self._take(peer)) is None:
                 self._wake(peer_calls)
                 continue
@@ -98,7 +99,9 @@ class AsyncioDriver:
                     first_deadline = call.until
             self._wake_at(min(now + shortest_wait_s, first_deadline))
             wire.send(peer_calls)
-            if wire.why or wire.rest:  # the connection has ended, or the socket has not taken all bytes
+            # The connection has ended (`why`), or the socket has not taken all bytes (`rest`). Only the client's loop
+            # connects again, or waits until it can send.
+            if wire.why or wire.rest:
                 self._give_back(wire)
                 self._wake(peer_calls)
 

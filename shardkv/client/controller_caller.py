@@ -113,15 +113,18 @@ class ControllerCaller(GroupCaller):
         """See `GroupCaller.attempt`."""
         now = trio.current_time()
         addresses_are_old = now >= self._told_at + self._old_s
+        # They stay old until an answer comes, so without the pause each attempt would ask.
         if addresses_are_old and now >= self._asked_at + SILENT_S:
             self._ask([(0, self.likely_leader)], replace=True)
         attempt = await super().attempt(method, args, timeout_s, repeatable=repeatable, late_s=late_s, begun=begun)
         if attempt.reply is None:
+            # The new leader may be one of those that `choose` has left out.
             if self._unheard:
                 self._has_chosen = False  # so that the next `choose` asks them again
             self._search()
             self._explain_failures()
-            while self.wrong_servers:  # a peer of a shard group can name the controllers
+            # At these addresses a peer of another group has answered. If it is of a shard group, it can name the controllers.
+            while self.wrong_servers:
                 address, _ = self.wrong_servers.popitem()
                 await self._follow(address)
         return attempt
@@ -130,7 +133,8 @@ class ControllerCaller(GroupCaller):
         """List the failure of each address in `why`, if the last failure alone does not tell the whole story."""
         reasons = [self._failures[address] for address in self.addresses if address in self._failures]
         involves_several_peers = len(reasons) + len(self._guides) > 1
-        if reasons and involves_several_peers and not self._turned_away:  # `refusal` reports those
+        # If a handshake was refused (`_turned_away`), `refusal` builds its message on the unchanged `why`.
+        if reasons and involves_several_peers and not self._turned_away:
             named_by = f" that {min(self._guides)} names" if self._guides else ""
             self.why = f"found no leader among the controllers{named_by}: {'; '.join(reasons)}"
 
@@ -246,7 +250,8 @@ class ControllerCaller(GroupCaller):
         """Find the newest controllers, unless that was done. Call it before a request that old ones would answer, too.
 
         Raises `Unavailable` if new ones answer, but have no leader until the deadline."""
-        self._old_s = FRESH_S  # no router looks for such a caller
+        # Such a caller has no router that keeps the addresses fresh, so `attempt` must ask for them as often as one would.
+        self._old_s = FRESH_S
         may_find_others = self._is_unsure or bool(self.peers())  # other peers may name old controllers and new ones
         has_no_choice = len(self.addresses) + len(self._unheard) == 1 and not may_find_others
         if self._has_chosen or has_no_choice:
@@ -257,11 +262,13 @@ class ControllerCaller(GroupCaller):
             # An epoch above 0 shows a rebuild. With no sign of old controllers, the request itself can wait for a leader.
             if routing is None and (self.epoch or may_find_others):
                 await self.first_routing(ALL_S)
+        # In the same case, going on without a choice could send the request to old controllers.
         if scope.cancelled_caught and (self.epoch or may_find_others):
             raise self._timed_out(Unavailable, deadline_s)
         # Drop all that have not told the newest epoch, or they would get a call's repeats. The leader names the right ones.
         maybe_old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch}
         maybe_old.discard(self.likely_leader)
+        # One that has told no epoch at all may be new, so `ask_all` goes on asking it.
         self._unheard = tuple(sorted({*self._unheard, *maybe_old} - self._epochs.keys()))
         self._drop(maybe_old)
         self._has_chosen = True

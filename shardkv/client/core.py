@@ -175,10 +175,12 @@ class ClientCore:
         try:
             with _until(limit, began) as scope:
                 shard = await finder.start()
-                # If the deadline is over already, end here: a write that is not sent raises `Unavailable`, not `Maybe`.
+                # If the deadline is over already, end here: a write that is not sent raises `Unavailable`, not `Maybe`. A
+                # `begun` one is sent already, and without a deadline there is no `scope`.
                 if limit and begun is None and scope.cancel_called:
                     await trio.lowlevel.checkpoint()
                 if write is None:
+                    # None with `sessions=False`: the write then has no number, and needs no place.
                     if self._session is not None:
                         session = session or self._session.of(shard)
                         while not await session.enter(finder, urgent=self._is_urgent):
@@ -189,11 +191,14 @@ class ClientCore:
                 write.may_stall = False  # the loop has it now, so other writes may wait for it
                 while True:
                     group = await finder.group() if begun is None else begun.group
-                    # Urgent writes, such as a lock's renewal, skip the line. A `begun` one is sent already.
+                    # A crowded group has so many attempts in progress that more would only time out. Urgent writes, such
+                    # as a lock's renewal, skip the line. A `begun` one is sent already.
                     if group.is_crowded and not self._is_urgent and begun is None:
                         await group.wait_turn(in_session=write.session is not None)
                     reply = await write.attempt(group, begun)
                     begun = None
+                    # No leader has answered, or the shard has moved: the finder prepares the next attempt. If that could
+                    # apply the write twice, `attempt` has raised `Maybe` instead.
                     if reply is None:
                         await finder.silent(group)
                     elif reply.code is Code.WRONG_GROUP:

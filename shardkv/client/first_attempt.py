@@ -284,15 +284,18 @@ class FirstAttempts:
     ) -> bool:
         """Make the first attempts of some reads or some writes at once, and `then` await what takes their results, and lets
         the others `go_on`. `sizes` are for `InFlightBytes`. False if they cannot all leave now: then nothing was done."""
+        # One call may have only `CALLS_AT_ONCE` requests on their way. More must take turns, which needs the loop.
         if not 0 < len(requests) <= CALLS_AT_ONCE or not all(request.aim() for request in requests):
             return False
         try:
             for request, size in zip(requests, sizes, strict=True):
                 in_flight = request._in_flight = self.client._in_flight[request._group.gid]
+                # Not ready if too many bytes are on their way to the group, a read is too long, or a write's session is full.
                 is_ready = in_flight.enter_outside(request, size) and request.prepare()
                 if not is_ready:
                     _give_up(requests)  # nothing is sent yet: free the places that the earlier ones have taken
                     return False
+            # Before writes, the driver checks that the connection is still open, so that they do not become uncertain.
             await self.driver.make([request._call for request in requests], type(requests[0]) is WriteRequest)
             now = self.driver.now()
             for request in requests:

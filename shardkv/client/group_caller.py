@@ -270,9 +270,11 @@ class GroupCaller:
         may_take_any_time = late_s is not None
         if late_s is None:
             late_s = self._trips[method].late_s
+        # Leave time for the reply to a repeat, which is sent only after `late_s`.
         timeout_s = max(timeout_s, 2 * late_s)
         request = _Request(method, args, late_s, may_take_any_time, began + timeout_s)
         attempt = None
+        # A request that waits on purpose, such as a watch, is no sign of a crowded group.
         if not may_take_any_time:
             self._attempts += 1
             if self._attempts >= ATTEMPTS_AT_ONCE:
@@ -360,7 +362,8 @@ class GroupCaller:
             self._turned_away.pop(server, None)
         except StillOut:  # only late, not failed: `_repeating` goes on waiting
             raise
-        except TooLong as failed:  # another attempt would not help, so it counts as a final reply
+        # The request is longer than the server allows, and was not sent. Another attempt would not help, so this is final.
+        except TooLong as failed:
             return Attempt([int(Code.REFUSED), str(failed)], uncertain=False, why="")
         except CallFailed as failed:
             return self._note_failure(request, server, failed)
@@ -374,13 +377,15 @@ class GroupCaller:
         if code is Code.LATER:  # it leads, so there is no use in asking another peer
             await trio.sleep(BUSY_S * self._rng.uniform(0.5, 1.0))
             return Attempt(None, uncertain=False, why=f"{server} has too much to do")
+        # The peer cannot tell the outcome, for example because it has lost the lead after it took the request.
         if code is Code.MAYBE:
             self._next_after(server)
             return Attempt(None, uncertain=True, why=f"{server}: {reason_in(answer)}")
         now = trio.current_time()
         self.replied(server, request.method, now, now - began)
         if code is Code.NOT_YET:
-            self._next_after(server)  # this peer is behind, perhaps for long: it may be cut off from the others
+            # This peer has not applied the shard's freeze yet, and may be cut off for long. Any other can serve the page.
+            self._next_after(server)
         return Attempt(answer, False, "")
 
     def _note_failure(self, request: _Request, server: str, failed: CallFailed) -> Attempt:
@@ -455,6 +460,7 @@ class GroupCaller:
         until = inf if deadline_s is None else trio.current_time() + deadline_s
         with trio.move_on_at(until) as scope:
             while True:
+                # `is_moving` is not called: it exists only on a network that can tell whether bytes move.
                 if self.is_moving and method in _STEPS_OF_MOVES:
                     # Leave the deadline to the attempt's timeout, which does not end it while its bytes move.
                     attempt_s = min(attempt_s, until - trio.current_time())

@@ -449,6 +449,7 @@ class _Hold:
 
     async def _take(self) -> None:
         """Return when the lock is held, with time to renew it."""
+        # Each request has a deadline, but this loop may have none. The flag lets its requests warn of a long wait.
         repeats_calls.set(self.give_up_at == inf)
         while True:
             refusal = ""
@@ -469,6 +470,7 @@ class _Hold:
             if token and asked.age_s() < self._sure_s:
                 self.token = token
                 self._asked = asked
+                # A holder has no place to give up: the leader takes it out of the queue.
                 self._place = None
                 repeats_calls.set(False)
                 return

@@ -157,7 +157,8 @@ def report_failures(call: str, found: Mapping[K, int | KvError], *, check: bool)
         import logging  # slow to load, and rarely needed
 
         logging.getLogger("shardkv").warning("shardkv: %s: %s (check=True would raise): %s", call, counts, first_error)
-        for error in unknown:  # the program gets them as results
+        # The program gets them as results, so each needs the advice on how to repeat a write safely.
+        for error in unknown:
             _advise(error)
     elif written or unknown:  # `Unavailable` and `Refused` would say that nothing was written
         raise Maybe(f"{counts}; {first_key!r:.60}: {first_error}{_ADVICE}") from first_error
@@ -237,6 +238,7 @@ class _Batches(Generic[T]):
     async def _in_caller(self, keys: Sequence[bytes]) -> bool:
         """Do the call with first attempts. Return False, with nothing done, unless all batches can leave at once."""
         first = self._client._runtime.first
+        # An embedded store makes no first attempts. The number of shards is 0 until the loop has asked the controllers.
         if first is None or not self._shard_count or len(keys) > CALLER_KEYS:
             return False
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)

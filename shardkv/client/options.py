@@ -70,6 +70,7 @@ def find_token(
         token = Token.parse(text) if text else None  # "" asks for no token
     if ca is None:
         ca = _default_ca(folder)
+    # The authority is a field of the token, so it needs one. `ca=""` asks to accept any certificate.
     if token is None or not ca:
         return token
     try:
@@ -109,6 +110,7 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None
     try:
+        # `Contacts` also list other peers that can name the controllers. `address_list` would drop those.
         addresses = where if isinstance(where, Contacts) else address_list(where)
     except ValueError:  # no address, so it may be the cluster's directory
         if not isinstance(where, str | os.PathLike):

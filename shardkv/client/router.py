@@ -248,7 +248,8 @@ class Router:
         elif routing._epoch > known._epoch:  # numbers from before a rebuild cannot be compared with the new ones
             self._hints = {}
         self._routing = routing
-        # A hint stays while it is ahead of the configuration. For its group's addresses, the controllers' word counts.
+        # A hint's `num` is that of the change that has moved the shard. Once the configuration includes that change, the
+        # hint adds nothing. For the addresses of its group, the controllers' word counts.
         self._hints = {
             shard: hint._replace(addresses=routing.addresses.get(hint.gid or 0) or hint.addresses)
             for shard, hint in self._hints.items()

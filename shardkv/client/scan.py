@@ -163,6 +163,7 @@ class Scan:
     async def _step(self) -> None:
         """Get nearer to the next rows. Raises `StopAsyncIteration` if there are none."""
         client = self._client
+        # Before the first step, so that such a scan asks nobody.
         if self._limit == 0:
             raise StopAsyncIteration
         if not self._merges:  # the first step wants a page of each shard
@@ -175,6 +176,7 @@ class Scan:
             raise StopAsyncIteration
         elif missing := {shard: start for shard, start in merge.wanted.items() if shard not in merge.arrived}:
             # The loop decodes each page when it comes. For several full ones, that saves more than the way there costs.
+            # Rows are `held` only after the first pages, so they show that the scan is a long one.
             loop_is_faster = bool(merge.held) and len(missing) > 1
             if loop_is_faster or not await self._read_in_caller(merge, missing):
                 await client._runtime.run(partial(self._read_in_loop, merge, missing))
@@ -187,6 +189,8 @@ class Scan:
         """Read these pages with first attempts. Return False, with nothing done, unless all requests can leave at once."""
         client = self._client
         first = client._runtime.first
+        # An embedded store makes no first attempts. Only the loop lets more than `CALLS_AT_ONCE` requests take turns, and
+        # only it can ask the controllers while the shards are unknown.
         if first is None or len(wanted) > CALLS_AT_ONCE or not client._router.shard_count:
             return False
         limit = client._deadline(self._deadline)

@@ -308,6 +308,7 @@ class Watch:
 
     async def _follow(self, shard: _Shard) -> None:
         """Get the next changes."""
+        # A comparison that was begun below takes one page in each step, and ends with the position to continue at.
         if shard.comparing is not None:
             await self._compare(shard, shard.comparing)
             return
@@ -319,10 +320,13 @@ class Watch:
             if not (shard.may_wait or answer.changes):  # CHANGES is answered at once, so this would be a busy loop
                 await trio.sleep(REST_S)
         elif answer.code is not Code.BEHIND:
+            # Only BEHIND can be handled here: the peer cannot continue at our position, and tells its present one.
             raise failure_of(answer)
         elif shard.is_whole and continues(shard.position, present := number_of(answer)):
-            # The peer has forgotten the changes, but the caller's versions are known: read the keys, and compare them.
+            # Only ordinary changes lie between the two positions (`continues`), and the peer has forgotten them. The
+            # caller's versions are known, so read the keys and compare them.
             shard.comparing = _Pages(self._prefix, present, set(shard.versions))
+            # Otherwise a shard that changes faster than it is read would be read without a pause.
             await trio.sleep(REST_S if shard.was_read else 0)
         else:  # the caller's versions are unknown, or the shard has lost writes
             self._reset(list(self._shards))

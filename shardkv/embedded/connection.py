@@ -196,10 +196,12 @@ class Connection(InProcess):
     def _hand_off(self, command: KeyCommand, deadline_s: float | None) -> list[Any] | None:
         """Give a write to the writer thread, and wait for its reply. Return None if the caller must send a request."""
         assert isinstance(self._store, SharedKvServer)
+        # A commit has failed (`_over`), this process was forked, or the files were deleted: a request raises the right error.
         if self._store._engine._over or self._process != os.getpid() or self._server.is_gone(only_data=True):
-            return None  # fenced, forked or deleted: the request raises the right error
+            return None
         handoff = Handoff(command)
         try:
+            # It declines if, for example, an earlier request waits, which this write must not overtake.
             if not self._store.hand_off(handoff):
                 return None
             outcome = self._outcome_of(handoff, inf if deadline_s is None else time.monotonic() + deadline_s)
@@ -210,10 +212,12 @@ class Connection(InProcess):
             raise Maybe(f"{outcome}; open the folder again") from outcome
         if outcome is not None:
             return outcome or None  # an empty reply means that nothing has happened
-        # No outcome: the client or its server has ended, or the deadline is over.
+        # No outcome: the client or its server has ended, or the deadline is over. If the program's exit has closed the
+        # client, a daemon thread ends here, without a traceback.
         loop.end_a_daemon()
         if self._is_closed or self._server.over:
             raise Maybe(self._server.over or _CLOSED)
+        # `waited_s` is 0 unless the writer is waiting for the write lock, which another process may hold.
         why = blocked_text(self._server.folder) if self._store.waited_s() else "the disk is slow"
         kind = Unavailable if is_withdrawn else Maybe  # the writer may still commit a write that it has claimed
         raise kind(f"no answer in {deadline_s} s: {why}")

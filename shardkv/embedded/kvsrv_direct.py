@@ -209,7 +209,8 @@ class DirectKvServer(KvServer):
             try:
                 # In this order: a commit that the loop begins after this line has a later time, or makes the draft void.
                 now_ms = self._clock.time_ms()
-                # The loop begins a commit before it empties the queue, so no earlier write is missed.
+                # Do not overtake an earlier write. The loop begins a commit before it empties the queue, so none is
+                # missed. If the store is closed or short of space, a request gets the right reply.
                 if self._queue or self._committing or self._closed or self.no_space:
                     return None
                 txn: Any = draft  # the commands of clients scan nothing
@@ -217,8 +218,11 @@ class DirectKvServer(KvServer):
                 contents = versioned.Contents(0, record)
                 reply = versioned.APPLY[type(command)](txn, contents, command, now_ms + record.ahead_ms)
                 self.machine.put_record(txn, 0, contents.record())
+                # The clock's time is stored only now and then. None: it is not due.
                 stored = self._clock.due(WITH_A_COMMIT)
                 write_clock(txn, stored)
+                # A small commit fits into the disk space that was set aside, which saves the estimate. If space lacks, a
+                # request finds out whether the write may still be done, as a delete may.
                 fits_reserve = draft.new_bytes < _SMALL_BYTES and self._engine._size_bytes < self._common.safe_bytes
                 if not fits_reserve and self._common.lacks(draft.estimate(), True):
                     return None
@@ -229,7 +233,8 @@ class DirectKvServer(KvServer):
         changes = contents.recent.between(record.changes, contents.changes)
         if changes is None:  # not all changed keys are known, and watches need them
             return None
-        if contents.expiring and self.machine._debt.has_backlog:  # expired keys pile up, so the server adds EXPIREs
+        # The write adds keys with a ttl while expired ones pile up. Only a request is followed by the EXPIREs to keep up.
+        if contents.expiring and self.machine._debt.has_backlog:
             return None
         try:
             if not self._shared.commit(draft, WRITE, map(self._recent.add, changes)):

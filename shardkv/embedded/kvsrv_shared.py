@@ -229,6 +229,7 @@ class SharedKvServer(DirectKvServer):
                 key = name[versioned.SCOPE_BYTES + 8 :]  # after the scope and the time
                 if key in keys or key.startswith(prefixes):
                     return True
+            # No later commit can give a key an expiry before the shard's stored time, so up to that the result stays true.
             self._unwatched = watches, txn.txnid, now_ms, min(now_ms, record.time_ms)
         return False
 
@@ -259,6 +260,7 @@ class SharedKvServer(DirectKvServer):
                 ]
                 self.machine.put_record(txn, 0, contents.record())
                 write_clock(txn, self._clock.to_store(WITH_A_COMMIT))
+                # The disk lacks space, if all these writes count as growing. Raising aborts the transaction.
                 if self._common.lacks(txn, True):
                     contents.recent.forget_after(record.changes)  # they are in memory, so the abort does not undo them
                     raise _NoSpace

@@ -197,6 +197,7 @@ class GroupMachine(VersionedMachine):
                 if record.state is State.SERVING and brought_by(record) != command.num:
                     return error(Code.REFUSED, f"shard {shard} is served, and did not come with change {command.num}")
                 self._ensure_format(txn)
+                # In these two states the shard has no rows, or they are garbage already.
                 if record.state not in (State.ABSENT, State.DELETED):
                     self._retire(txn, shard, record)
                 # Even an absent shard gets this record, so that a late INSTALL of the change is refused. The addresses stay,
@@ -210,16 +211,20 @@ class GroupMachine(VersionedMachine):
                 return self._stage(txn, shard, record, command.after, page)
             case LiveChunk():
                 return self._stage_live(txn, record, command, patches, page)
+            # A live copy begins: track the keys that change from now on. The controller plans by the size in the reply.
             case Note():
                 self.notes.begin(shard, scope_of(shard, record), at.position.index, at.time_ms)
                 return [int(Code.OK), record.rows, record.size]
             case Install():
                 if action is Action.AGAIN:
-                    return [int(Code.OK)]  # clients may have written since, so the summary need not match any more
+                    # It is installed already. Clients may have written since, so the summary need not match any more.
+                    return [int(Code.OK)]
                 return self._install(txn, shard, record, command.summary, at.time_ms)
+            # The action above has done all their work.
             case DeleteShard() | Revoke():
                 return [int(Code.OK)]
             case Keep():
+                # A cancelled move leaves the shard with its source. A repeated KEEP changes nothing.
                 if action is Action.KEEP:
                     self._keep(txn, shard, record, command.num)
                 return [int(Code.OK)]

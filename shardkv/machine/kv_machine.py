@@ -237,6 +237,7 @@ class VersionedMachine:
             return dumps(error(Code.BAD_REQUEST, why))
         if self.notes.shards:  # a live copy runs, and marks each change with its entry
             self.notes.enter(at.position.index, at.time_ms)
+        # Only puts, deletes and transactions are in this table.
         work = versioned.APPLY.get(type(found))
         if work is None:
             return self._apply_other(txn, command, found, at)
@@ -254,7 +255,8 @@ class VersionedMachine:
         # Bring the alarm forward if a new row expires before it. The alarm is in the group's time, not in the shard's.
         if contents.next_expiry_ms - contents.ahead_ms < self._next_expiry_ms:
             self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
-        if tick is not None:  # the command came in a session
+        # The command came in a session, whose client needs the shard's tick for its next requests.
+        if tick is not None:
             reply.append(tick)
         if type(found) is not Transact:
             return dumps_numbers(reply)  # a put or a delete sets no ttl, and replies only with numbers
@@ -269,9 +271,12 @@ class VersionedMachine:
         if isinstance(decoded, CodecError):
             return dumps(bad_request(decoded))
         assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY`"
+        # The controllers name the group that they mean, because another group may have the same number.
         if (identity := meant_for(command)) and identity != self.identity(txn):
             return dumps(another_group())
         epoch = split_epoch(command)[0]
+        # A step of a move without an epoch has epoch 0, so it is refused after a rebuild. An EXPIRE has none either, but
+        # comes from the group itself.
         if (epoch or isinstance(decoded, Control)) and not self.enter_epoch(txn, epoch):
             return dumps(error(Code.REFUSED, REBUILT))
         if isinstance(decoded, ListShards):
@@ -283,9 +288,11 @@ class VersionedMachine:
     def _apply_own(self, txn: WriteTxn, command: Control | Expire | RaiseFloor, at: AppliedAt) -> bytes:
         """Apply a command that no client sends."""
         if isinstance(command, Handover) and command.level != at.level:
-            # An upgrade may have missed this group. After this reply, the controller raises its level and tries again.
+            # A command that hands a shard over names the level that both groups must have. An upgrade may have missed
+            # this group. After this reply, the controller raises its level and tries again.
             why = f"this group is at level {at.level} and the move at level {command.level}: no shard moves between levels"
             return dumps(error(Code.BAD_REQUEST, why))
+        # After a shard has come back from an old copy, its new versions must be above all that it has lost.
         if isinstance(command, RaiseFloor):
             self._raise_floor(txn, *command)
             return dumps([int(Code.OK)])
@@ -453,6 +460,7 @@ class VersionedMachine:
                     return self.get_many(txn, args[0], now_ms)
                 case Method.SCAN:
                     shard, start, stop, limit, max_bytes = args[:5]
+                    # An optional sixth argument asks when each key expires.
                     return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms, expiry=any(args[5:]))
                 case Method.READ_SHARD:
                     return self.read_shard(txn, *args)
@@ -464,6 +472,7 @@ class VersionedMachine:
                     shard, prefix, exact, after = args
                     answer = self.watch if method == Method.WATCH else self.changes
                     return answer(txn, shard, prefix, exact, after, now_ms)
+                # The tick is the clock of a shard's sessions. It moves with the shard, so only the owner can tell it.
                 case Method.TICK:
                     _, record, scope = self._place(txn, self.checked_shard(txn, args[0]))
                     tick = sessions.counters(txn, scope).tick
@@ -526,6 +535,7 @@ class VersionedMachine:
         rows: list[list[Any]] = []
         size = 0
         for key, number in latest.items():
+            # `ahead_ms` turns the group's time into the shard's. 0 stays 0: no time was given, so no key is due.
             row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
             rows.append([key, None, 0] if row is None else [key, row.value, row.version])
             size += len(key) + (0 if row is None else len(row.value))

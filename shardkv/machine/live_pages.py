@@ -70,6 +70,8 @@ def live_reply(
     gets if its patches and rows are too large together.
     """
     position, mark = split_position(after)
+    # Notes are only in memory, and complete only between these two marks. Without a `position`, no key is copied yet, so
+    # the mark does not matter.
     if notes is None or (position and not notes.since <= mark <= notes.until):
         return error(Code.BEHIND, 0)  # this peer cannot tell which copied keys have changed, so the copy starts again
     key = last_key(txn, notes.scope)

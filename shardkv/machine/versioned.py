@@ -420,10 +420,12 @@ class _Transaction:
             conditions_met |= IF_LATER
         elif new_ms < old_ms:
             conditions_met |= IF_EARLIER
+        # `only` has a bit for each condition that must hold: Redis' NX, XX, GT and LT.
         if not cell.version or step.only & ~conditions_met:
             return 0
         cell.expires_ms = new_ms
-        if new_ms <= self._time_ms:  # no row may get an expiry in the past (`expiry.Starts`)
+        # That time has passed. Scans for expired rows do not look back (`expiry.Starts`), so such a row would stay.
+        if new_ms <= self._time_ms:
             self._do(DeleteStep(step.key), cell)
         return 1
 

@@ -155,7 +155,8 @@ class MemberWatch:
         missing = {peer for peer in others if not self._transport.reaches(peer)}
 
         answers: list[GroupMembers] = []
-        # A peer without a log knows no voters, and so not its group's level either.
+        # Below this level a group's members never change, so there is nothing to ask. A peer without a log knows no
+        # voters, and so not its group's level either.
         may_have_changed = state.membership.level >= features.MEMBER_CHANGES or not state.membership.voters
         # Nobody dials a removed peer, so a missing inbound connection is a reason to ask, too.
         if may_have_changed and (missing or not all(map(self._hears, others))):

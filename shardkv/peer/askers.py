@@ -81,8 +81,10 @@ class Askers:
         request = call.request
         if call.method not in CHANGES or not self._node.is_leader():
             return
-        if call.args == [None]:  # a hand-over to nobody changes nothing
+        # Only PEER_TRANSFER can have these arguments. A hand-over to nobody changes nothing.
+        if call.args == [None]:
             return
+        # Only a request over TCP has a sender's address.
         client = request._client if isinstance(request, TcpRequest) else None
         place = f" at {client.who.rpartition(':')[0]}" if client else ""
         line = f"{ASKED}{self._name_of(request.token)}{place} to {CHANGES[call.method](request.args)}"

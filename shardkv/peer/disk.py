@@ -304,6 +304,7 @@ async def watch_disk(
             spaces = [monitor.look() for monitor in monitors]
             new_shortage = shortage(spaces, missing_bytes()) if spaces else ""  # a simulated peer has no files
             for writer, detector in stall_detectors:
+                # The count of finished commits identifies the running one. If it stays too long, this raises `CommitStalled`.
                 detector.look(None if writer.busy_since is None else writer.finished)
         except CommitStalled as error:
             fatal(error)

@@ -99,6 +99,7 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
     It needs no leader, and returns None if no peer knows the members. In the result, `reached` has those that have
     answered, and `addresses` says where they did. A learner that has never run may have no address."""
     answers = await _ask_all_named(rpc, gid, seeds)
+    # A new peer without a log answers too, but knows no members.
     with_log = [answer for answer in answers.values() if answer.membership.voters]
     if not with_log:
         return None
@@ -112,6 +113,7 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
     answered = _where_each_answered(answers)
     addresses.update(answered)
 
+    # Older answers may name peers that were removed since.
     members = newest.membership.peers
     addresses = {peer: address for peer, address in sorted(addresses.items()) if peer in members}
     return GroupMembers(newest.peer, newest.commit, newest.membership, addresses, frozenset(answered.keys() & members))

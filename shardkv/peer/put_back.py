@@ -93,6 +93,7 @@ def _objection(directory: Path, marked: Mapping[str, Path]) -> str:
     """Say why the marked databases may not replace those in the directory; "" if they may."""
     # A rival lies in the place of a marked database. One that an interrupted start has moved there already is no rival.
     rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
+    # The copy of a kvsrv has only state/. Only the promises in two log/ show which disk is newer.
     if "log" not in marked and (rivals or _has_file(directory / "log")):
         return "a server without a log cannot tell whether the copy is newer than the files in its place"
     # A state/ holds no promises, so an unreadable one is no objection.
@@ -164,6 +165,7 @@ def put_back(directory: Path) -> str:
         (disk.copy / kind).rename(directory / kind)
         sync_directory(directory)
         sync_directory(disk.copy)
+    # The disk is complete now. If the folder has other files, it stays.
     with suppress(OSError):
         disk.copy.rmdir()
     kept = f". What lay there is kept as {' and '.join(leftovers)}, which you can delete" if leftovers else ""

@@ -109,8 +109,11 @@ def health(node: Node, shortage: str = "") -> str:
     comparison = node.comparison
     if state.forked:
         return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy? {ACCEPT_LOSS}"
+    # The changes that wait for a slow flush have reached their limit.
     if node.is_blocked():
         return "its state/ is too slow: it takes no writes until a commit ends"
+    # Its disk is older than it once was, so it may have forgotten votes. Its mode is RECOVERING too, but with no position
+    # to show, so this comes first.
     if state.went_back:
         return (
             "went back in time: it may vote again when a majority of the others has filled it. If its log says that they "
@@ -120,19 +123,22 @@ def health(node: Node, shortage: str = "") -> str:
         return "no state: waits for a snapshot"
     if state.mode is Mode.FORMING:
         return "new: it may vote when all other peers of its group have answered"
+    # It has lost its disk or a part of its log, and may not vote until its log has reached this position.
     if state.mode is Mode.RECOVERING:
         return f"recovering to {state.recover_to.term}:{state.recover_to.index}"
+    # The peers compare hashes of their states. Only a majority with equal ones shows which peer is wrong.
     if (at := comparison.diverged.get(state.me)) is not None:
         return f"its state differs from the majority's at {at.term}:{at.index}"
     if (at := comparison.undecided) is not None:
         return f"the states of the peers differ at {at.term}:{at.index}, and no majority has equal ones"
     if shortage:
         return shortage
+    # Its own disk has space, so it leads a group in which no majority has enough.
     if node.core.short_of_space():
         accepted = "not even deletes are" if node.is_out_of_space() else "only deletes are"
         return f"other peers of its group are short of space: {accepted} accepted"
-    # A peer that may not vote yet cannot take over either, so a rolling restart must wait for it. With the default timeout,
-    # that time is too short to report.
+    # A restarted peer may not vote before `quiet_until`. It cannot take over either, so a rolling restart must wait for
+    # it. With the default timeout, that time is too short to report.
     has_long_timeout = state.config.election_min_s > ELECTION_MS / 1000
     if has_long_timeout and node.clock() < state.quiet_until:
         return "restarted: it may vote when its longest election timeout has passed"

@@ -257,7 +257,8 @@ class GroupServer:
         def reply(outcome: OperationOutcome) -> None:
             REPLY.reach(self.group)
             try:
-                # Before the reply, so that the writer's next request follows the EXPIREs in the log.
+                # The debt counts the rows with a ttl for which no EXPIRE was proposed yet. Pay it before the reply, so
+                # that the writer's next request follows the EXPIREs in the log.
                 if self._debt.rows >= ROWS_PER_EXPIRE and isinstance(outcome, Applied):
                     self._pay_debt(outcome.at.term)
                 body = self.encode(outcome)
@@ -273,6 +274,7 @@ class GroupServer:
 
         request = call.request
         operation.token = ANYBODY if self._authors is None else self._authors.get(request.token, request.token)
+        # A step of a move has no session, but may be repeated. So its repeats may share one log entry.
         self.group.submit(operation, reply, idempotent=call.method == _MOVE)
 
     def encode(self, outcome: OperationOutcome) -> Any:

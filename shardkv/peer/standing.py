@@ -116,6 +116,7 @@ class Standing:
         epoch, num = _age_of(body)
         retired, tokens = reply.fields[2:]
         has_configuration = num > 0
+        # Only a configuration can have given this group shards, so these controllers do not know the cluster's past.
         if not has_configuration and self._past().had_shards:
             raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
         self._believe(epoch)

@@ -128,6 +128,7 @@ class KeyCalls:
 
     async def scan(self, client: Client, cursor: bytes, *options: bytes, database: int = 0) -> list[Any]:
         """Do SCAN: return where to continue, and some keys."""
+        # As in Redis, a cursor may have a sign, and an empty one counts as 0.
         if not re.fullmatch(rb"(?:[-+]?[0-9]{1,20})?", cursor):
             raise RedisError("ERR invalid cursor")
         number = int(cursor or b"0")

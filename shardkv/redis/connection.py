@@ -248,8 +248,10 @@ class Connection:
         """Do the next commands, until one has to wait, the client does not take the replies, or others have their turn."""
         self.resumes = False
         self.flush()
+        # The client has not taken its replies, so no command may begin. Skip the last `flush` too: if that sent the rest,
+        # no event would come for the commands that wait.
         if self._rest:
-            return  # if another flush sent the rest, no event would come for the commands that wait
+            return
         for _ in range(TOGETHER):
             if self.busy or self.ends or self.closed.is_set():
                 break
@@ -263,7 +265,9 @@ class Connection:
                     del self._ahead[:size]
                     self._resume()
                 elif not (self._long or self.ends) and self.reader.waiting + self.reader.wanted > RECEIVE_BYTES:
-                    # A long command takes much memory, so its rest stays in the socket until it has a place.
+                    # What has come of this command (`waiting`) and what its next word lacks (`wanted`) make it a long
+                    # one. That takes much memory, so its rest stays in the socket until it has a place. With `_long` it
+                    # has asked for one already, and a connection that ends needs none.
                     self._long, self.busy = trio.CancelScope(), True
                     self.server.wait_for_place(self, self._long)
                 break
@@ -336,6 +340,7 @@ class Connection:
         if self.closed.is_set():
             return
         has_nothing_to_do = not (self._replies or self._rest or self.ends)
+        # With other events, reading may have been paused, and must be turned on again below.
         if has_nothing_to_do and self._events == READABLE:
             return
         while self._rest or self._replies:

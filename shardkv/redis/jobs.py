@@ -77,6 +77,7 @@ class Job:
 
     async def replies(self) -> list[Any]:
         """Do the actions, and return their replies. Raises `ReplyTooLarge`."""
+        # All actions of a job are of one kind. `read` is the method that reads their keys, or None if they write.
         match self._actions[0].read:
             case Method.GET:
                 await self._get_all()
@@ -93,7 +94,8 @@ class Job:
             if error is None:
                 replies.append(action.answer(results))
                 continue
-            # A write such as DEL may take several transactions, of which only some have failed.
+            # These two errors promise that nothing was written. But a write such as DEL may take several transactions, of
+            # which only some have failed.
             claims_no_effect = action.read is None and isinstance(error, Unavailable | Refused)
             if claims_no_effect and any(result is not None for result in results):
                 error = Maybe(f"a part was done: {error}")
@@ -180,6 +182,7 @@ class Job:
         owners = dict.fromkeys(self._steps[number][0] for number in numbers)
         steps = [self._steps[number][1] for number in numbers]
         client = self._client
+        # A single SET without a ttl becomes a plain `Put`, and all else a transaction.
         command = joined(steps)
         try:
             outcome = await client._write(command) if isinstance(command, Put) else await client._transact(command)

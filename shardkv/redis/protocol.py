@@ -104,6 +104,7 @@ class CommandReader:
             length = _number(data, at, head_end, b"$") if head_end > 0 else -1
             begin = head_end + 2
             end = begin + length
+            # The word cannot be kept: its length is incomplete or invalid, or the command is too long or was dropped.
             if not 0 <= length <= room or self._drops:
                 if head_end < 0 and size - at < NUMBER_BYTES:  # the rest of the length is still to come
                     break
@@ -117,6 +118,7 @@ class CommandReader:
                 self.wanted = end + 2 - size
                 break
             words.append(data[begin:end])
+            # Each word counts extra, because even an empty one takes memory.
             room -= length + WORD_BYTES
             at = end + 2
         self._at = at
@@ -127,6 +129,7 @@ class CommandReader:
         self._count = self.wanted = 0
         if self._skipped:
             self._skipped = 0
+            # The server must know if it was a WATCH, and words its error by the cause.
             self.too_long_name = words[0][:NUMBER_BYTES] if words else b""
             self.was_dropped = self._drops
             self._drops = False

@@ -406,9 +406,11 @@ class RedisServer:
 
     def _do(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
         """Check a command, and then queue, begin or do it. Return its reply, unless the connection is busy now."""
-        # Until it has succeeded, a WATCH counts as failed, whatever stops it. Otherwise EXEC would commit without its guard.
+        # Until it has succeeded, a WATCH counts as failed, whatever stops it. Otherwise EXEC would commit without its
+        # guard. The reader gives `TOO_LONG` for a command that it has skipped, which may have been a WATCH.
         if name == b"WATCH" or (name == TOO_LONG and connection.reader.too_long_name.upper() == b"WATCH"):
             connection.failed_watches += 1
+        # The three kinds: commands on named keys, those on all keys (KEYS, SCAN, FLUSHDB), and the rest.
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
         if entry is None:
             self._allow(connection, Role.READ)  # a client without a token gets NOAUTH instead
@@ -417,8 +419,11 @@ class RedisServer:
         self._allow(connection, entry.role)
         entry.check(name, words)
         is_in_multi = connection.queued is not None
+        # Not queued here: what controls the transaction or ends the connection, a script (`_run` queues its action), and
+        # `TOO_LONG`, whose error must abort the transaction.
         if is_in_multi and name not in _NOT_QUEUED:
-            if name in self._calls.table or name in (b"AUTH", b"HELLO"):  # they cannot be a part of one transaction
+            # None of these can be a step of one transaction: those on all keys need several calls.
+            if name in self._calls.table or name in (b"AUTH", b"HELLO"):
                 raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
             return multi.queue(connection, Queued(entry.do, words, name in self._actions))
         if name in self._actions:
@@ -511,11 +516,13 @@ class RedisServer:
 
         None if the group does not serve all keys, or if it takes several requests."""
         first_key = steps[0].key
+        # The port may have no node that serves keys, and one GET_MANY takes at most `MAX_PAGE_ROWS` keys.
         if self._node is None or len(steps) > MAX_PAGE_ROWS:
             return None
         own_gid, _ = self._node
         if any(router.owner(step.key) != own_gid for step in steps):
             return None
+        # No method reads these steps: they write.
         if read is None:
             if len(steps) > 1 and len({router.shard_of(step.key) for step in steps}) > 1:
                 return None  # a transaction stays in one shard
@@ -715,7 +722,8 @@ class RedisServer:
             self._allow(connection, Role.WRITE)
             return self._call(connection, multi.execute, connection.client, actions, command)
         # A transaction is an entry of the log, also if it only reads. A reader must not cause one, so it gets a GET_MANY,
-        # which does not tell when keys expire.
+        # which can neither write (`read` is None) nor tell when keys expire. An action without steps, such as PING, needs
+        # no key.
         if any(action.read is None or action.needs_ttl for action in actions if action.steps):
             raise RedisError(
                 "NOPERM in MULTI, the role read can neither write nor ask when a key expires. Ask without MULTI"
