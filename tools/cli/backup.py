@@ -150,7 +150,8 @@ def backup(
 
     told_to_end()
     keep_freed_memory()
-    in_folder = not disks and store is None and connect is None and has_store(folder)  # as for `get` and `put`
+    # `folder` is --dir and `store` is --folder. As for `get` and `put`, --dir may also be a folder of `shardkv.open`.
+    in_folder = not disks and store is None and connect is None and has_store(folder)
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", USAGE)
     if (piped := file == STANDARD) and sys.stdout.isatty():

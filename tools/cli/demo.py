@@ -108,6 +108,7 @@ def _one(
         click.echo()
     how: dict[str, Any] = {"peers": peers, "store": store, "down": down, "lease_reads": lease_reads, "tell": tell}
     try:
+        # The copy of the killed peer's disk is for the command that `_print_result` suggests, which JSON lacks.
         outcome = run(lambda: run_demo(folder / "cluster", copy_to=None if as_json else disk, **how))
     except KeyboardInterrupt:
         if not keep:

@@ -146,10 +146,10 @@ def _shard_texts(health: Health) -> Iterator[str]:
     elif health.unserved:
         yield from _unserved_texts(health, routing)
     elif routing.current.num:
+        # Number 0 would be the empty configuration, from before the first join.
         yield f"shards: all {len(routing.current.shards)} are served"
-    elif any(
-        step.is_due for step in health.steps
-    ):  # the cluster is not simply new: it waits for a rebuild, for example
+    elif any(step.is_due for step in health.steps):
+        # A due step is unfinished work, such as a rebuild, so the cluster is not simply new.
         yield "shards: NOT SERVED, there is no configuration"
     else:
         yield "shards: none yet, no group has joined: see `shardkv ctrl join --help`"
@@ -171,6 +171,7 @@ def _unserved_texts(health: Health, routing: Routing) -> Iterator[str]:
         elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
             why = f"they are moving to group {target}: see `shardkv ctrl status`"
         elif gid:
+            # Here gid 0 would mean "no owner", not the controllers.
             why = _why_the_owner_does_not_serve(gid, states.get((gid, shard), "absent"))
         else:
             why = "no group owns them"

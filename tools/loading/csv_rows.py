@@ -173,17 +173,21 @@ class _Table:
             return
         if '"' in text:
             self._check_quotes(text, cells)
+        # A gap inside a quoted cell is kept, so only those that the cells lack were dropped.
         if header.is_spaced and text.count(gap := f"{header.delimiter} ") > "\0".join(cells).count(gap):
             self._note("spaces after delimiters are dropped, as in the header: use --quoting none to keep them")
         if self.is_doubtful:  # it is read as CSV, but may be a database's export
+            # Such an export writes escapes like \t and \N, which CSV leaves undecoded.
             if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[self.key_at]} {cells[self.value_at]}"):
                 self._note(_BACKSLASHES)
+            # The header ends without a carriage return, so this one may belong to the value.
             if self.ends_in_lf and text.endswith(("\r", "\r\n")):
                 self._note("a carriage return is dropped: use --quoting none to keep it, or --quoting csv to confirm")
 
     def _check_plain(self, text: str, cells: list[str]) -> None:
         if self.ends_in_lf and text.endswith("\r\n"):
             self._note("the carriage return at the end is kept, because the header has none: check the line ends")
+        # A database's export writes NULL as \N, and the store has no such value.
         if self.quoting == "backslash" and not cells[self.value_at] and "\\N" in text:
             self._note("NULL (\\N) is loaded as an empty value")
 
@@ -193,6 +197,7 @@ class _Table:
             self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
         if not self.may_be_plain:
             return
+        # The quotes matter only if a reading without quoting gives another key, value or number of fields.
         plain = text.rstrip("\r\n").split(self.header.delimiter)
         if (
             len(plain) != len(cells)

@@ -200,6 +200,7 @@ def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest |
     history, running = _read_configurations(groups[0].shards.get(0, OldShard()))
     configs = [past.config for past in (*history[-1:], *running)]
     shards = _count_shards(peers, configs, manifest)
+    # No change has finished, but `_newest_copy` needs a current configuration.
     if not history:
         configs = [ShardConfig.initial(shards), *configs]
 
@@ -211,10 +212,12 @@ def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest |
         groups[gid] = _read_group(gid, peers.get(gid, []), shards)
         _refuse_extra_shards(gid, groups[gid], shards)
 
+    # A group that has left the configuration may be incomplete without harm.
     doubts = [groups[gid].doubt for gid in sorted(needed) if groups[gid].doubt]
     chosen = [_newest_copy(number, groups, configs) for number in range(shards)]
     if lost := [str(number) for number, (_, sure) in enumerate(chosen) if not sure]:
         doubts.append(f"the newest copy of these shards is not here: {', '.join(lost)}")
+    # The controllers' store was either a single server or a Raft group.
     store = "kvsrv" if any(peer.kvsrv for peer in peers[0]) else "kvraft"
     cluster = OldCluster(_group_sizes(groups, configs), store, shards, history, [copy for copy, _ in chosen], doubts)
     _finish_change(cluster, running)

@@ -197,6 +197,8 @@ class OldMachine:
             return
         if items and items[0] <= rest[0]:  # a chunk must advance the position
             return
+        # A newer change replaces what an earlier one has left, but never a served shard. An empty shard has no chunks, so
+        # its install is the first command.
         begins_a_copy = tag in (_CHUNK, _INSTALL) and num > shard.num and shard.state != SERVING
         if begins_a_copy:
             shard = self.shards[number] = OldShard(STAGING, num)
@@ -216,6 +218,8 @@ class OldMachine:
             case [] if tag == _DELETE_SHARD and shard.state == FROZEN:
                 self.shards[number] = OldShard(DELETED, num)
             case [] if tag == _KEEP:
+                # Change `num` was to take the shard away, but it stays. Raising its number shuts out a late freeze. A
+                # frozen shard thaws only if it was to go to nobody: another group might serve it already.
                 if shard.state == SERVING or (shard.state, shard.num, shard.target) == (FROZEN, num, NOBODY):
                     shard.state, shard.num = SERVING, num
 

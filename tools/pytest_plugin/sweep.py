@@ -181,24 +181,30 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
     """Add what the sweep has found to the report of the last play."""
     outcome = yield
+    # Another plugin's hook has raised, so there is no report.
     if outcome.excinfo is not None:
         return
     report = outcome.get_result()
     if call.when == "call" and (summary := _of_check_crashes()):
         setattr(report, SUMMARY, summary)
+    # There is no verdict for an ordinary test, nor for the plays before the last one.
     if (state := state_if_any(item)) is None or (verdict := state.verdict) is None:
         return
     problem = ""
     if report.when == "call":
         problem = verdict.problem
+        # A play that has not reached its crash point proves nothing, even if it passes.
         if state.play is not None and (missed := state.play.missed()):
             problem = missed
             if not state.play.expected:  # no sweep came before it: `--sim-points` asked for this play alone
                 verdict.summary = "no point was tried"
         vars(report).setdefault(SUMMARY, verdict.summary)
+    # The last play repeats a failed one, so it must fail in the same phase: by an exception, or softly, through a plugin
+    # whose checks let the test go on.
     if report.when == verdict.fails_in and call.excinfo is None and not fails_softly(report):
         problem = problem or "The same run has failed before, and passes now: something outlives a run."
     has_own_failure = report.failed and call.excinfo is not None
+    # The test's own traceback is never replaced. The problem then goes into the section below.
     if problem and not has_own_failure:
         report.outcome = "failed"
         report.longrepr = problem

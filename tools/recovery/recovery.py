@@ -166,6 +166,7 @@ class Recovery:
         current, following = routing.current, routing.next
         if not current.num:
             raise Refused("the controllers have no configuration: run `shardkv ctrl rebuild` first")
+        # `addresses` has the members. A recovered group is none any more, but stays `retired`, so a rerun may name it.
         if strangers := lost - routing.addresses.keys() - retired:
             raise NoMember(min(strangers))
         self._since = self._since or current.num + 1
@@ -179,6 +180,7 @@ class Recovery:
         require_all_left_out(lost, current, repairs)
         is_posted = self._is_posted(routing, made)
         plan = Plan(posted=following if is_posted else None)
+        # Groups that an earlier repair has retired or left out (`repairs.lost`) are not waited for either.
         members = await self._members((plan.posted or current).groups.keys() - lost - repairs.lost)
         if not is_posted and following is not None:  # another change runs, and may be moving shards to the lost groups
             self._follow_moves(plan, current, following, members)
@@ -213,7 +215,8 @@ class Recovery:
         records = [record for record in api.recoveries_in(await self._client.status()) if lost & set(record.asked.lost)]
         for record in records:
             targets = self._asked.targets
-            if not targets and record.num:  # a posted change has its targets, so a rerun need not name them
+            # A record has a number once its change is posted. That fixes the targets, so a rerun need not name them.
+            if not targets and record.num:
                 targets = record.asked.targets
             if not record.asked.same(self._asked._replace(targets=targets)):
                 raise OtherRecovery(record.asked, done=record.done)

@@ -238,6 +238,7 @@ def log(
     form = "jsonl" if as_json and form == "table" else form
     wanted = _conditions(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
     scope = scope_of([directory])
+    # `scope.folders` is empty unless DIR is the directory of a cluster.
     if gid is not None and not scope.folders:
         raise click.UsageError("--group needs the directory of a cluster")
     if stats:
@@ -249,6 +250,7 @@ def log(
     listing_form = "count" if count else form
     exit_code = 0
     if scope.folders:
+        # `aside` has the old disks of replaced and removed peers, whose entries count too.
         places = [*peer_places([directory], reads_old=True), *scope.aside]
         exit_code, limits = _cluster_log(places, gid, listing_form, wanted, counts)
     elif is_cut_file(directory):
@@ -260,6 +262,7 @@ def log(
     if count:
         _show_counts(counts, form)
     elif not counts and not exit_code:
+        # The entry may be in a part that was not read (`limits`), or on a disk that is empty or missing (`lost`).
         warn("nothing was found, but not everything is known" if limits or scope.lost else "the log has no such entry")
     # Without this remark, a reader would take the list for all puts or deletes.
     if (kind := wanted["kind"]) in _IN_TRANSACTIONS and listing_form == "table":
@@ -320,6 +323,7 @@ def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> lis
         screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
         _write(_table(blocks, peer, screen) if form == "table" else (block["text"] for block in blocks), form)
     in_heading = form == "table" and counts and wanted["tail"] is None and not wanted["first"]
+    # Compacted entries need no warning if the heading mentions them, or if --last has found all that it wants.
     limits += [] if in_heading or counts.total() == wanted["tail"] else gaps
     for limit in limits:
         warn(limit)

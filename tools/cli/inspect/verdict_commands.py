@@ -89,6 +89,7 @@ def _verified_file(file: Path) -> Row:
         with counter() as progress, open_backup(file, progress) as reader:
             return row | {"fine": f"fine: {described(reader.verify())}"}
     except BadFile as error:
+        # A damaged backup or export is a negative result. Any other file could not be checked at all.
         return row | {"findings": [str(error)], "opened": is_backup(file) or is_export(file)}
     except (FormatMismatch, OSError) as error:
         return row | {"findings": [str(error)], "opened": False}
@@ -131,6 +132,7 @@ def verify(directories: list[Path], as_json: bool) -> None:
         _show_as_json(reports, listed)
     else:
         _show_as_text(reports, listed, has_faults=has_faults)
+    # A place that could not even be opened leaves the check incomplete, which outranks any damage that was found.
     if not all(report["opened"] for report in reports):
         sys.exit(UNREACHABLE)
     sys.exit(NEGATIVE if has_faults else 0)
@@ -145,7 +147,7 @@ def _show_as_json(reports: list[Row], listed: list[Row]) -> None:
     """Print the findings of the `listed` places, and warn of each recent past that was not checked."""
     put_out({report["place"]: report["findings"] for report in listed})
     for report in reports:
-        # Scripts that check one healthy peer expect no warning about the absent ones.
+        # Only a peer's folder `past`: scripts that check one healthy peer expect no warning about the absent peers.
         if Path(report["place"]).name == "past":
             for text in report["unchecked"]:
                 click.echo(f"{report['place']}: {text}", err=True)

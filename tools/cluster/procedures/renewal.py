@@ -153,6 +153,7 @@ def _check_directories(controllers: Sequence[PeerSettings]) -> None:
 async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, ...]) -> list[Path]:
     """Write the files of the controllers. If they move, also correct those of other peers that are in this folder."""
     async with open_cluster(manifest) as remote:
+        # Only a peer that has answered has a role.
         living = [row for row in await remote.peers() if "role" in row]
     listed = set(manifest.addresses().values())  # one new peer with old settings must not confirm an old file
     named = {tuple(row["controllers"]) for row in living if row["address"] in listed}
@@ -160,6 +161,7 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
     manifest = old.with_group(0, _placed(old, addresses, named))
     controllers = [first_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
     others = _shard_peers_in(folder, manifest)
+    # A controller's settings file may be lost with its machine. Its settings then come from `cluster.toml`.
     without_file = {name: at for name, at in manifest.addresses(0).items() if not settings_file(folder, name).exists()}
     certificates = certificates_for(folder, manifest, without_file)
     await _require_stopped(old, controllers, set(manifest.controllers).union(*named))
@@ -176,6 +178,7 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
         set_aside(controller.directory)
         changed.append(write_first_file(folder, manifest, 0, controller.peer, level))
     for peer in others:
+        # Without --ctrl the controllers stay where they were, and a peer's file may be newer than `cluster.toml`.
         if addresses and peer.controllers != manifest.controllers:
             write_peer_settings(folder, replace(peer, controllers=manifest.controllers), folder)
             changed.append(settings_file(folder, peer.name))
@@ -207,6 +210,7 @@ def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tu
                 f"{', '.join(min(named))}: say with --ctrl where the new ones will be"
             )
         return old
+    # If `cluster.toml` is old, the living peers may know another number of controllers.
     if len(set(addresses)) != len(addresses) or len(addresses) not in map(len, (old.addresses, *named)):
         raise WrongCall(f"--ctrl: give {len(old.addresses)} addresses, one for each of {', '.join(manifest.names(0))}")
     used = {at for gid, group in manifest.groups.items() if gid and group.active for at in group.addresses}

@@ -156,6 +156,7 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
 
     `retired` are the groups that the directory lists as given up. `old` has the replaced controllers that answer, by address.
     """
+    # The controllers (group 0) are always needed. A given-up group matters as long as the configuration still has it.
     wanted = {
         gid: group for gid, group in health.groups.items() if gid == 0 or gid in told.members or gid not in retired
     }
@@ -173,6 +174,7 @@ def _with_groups(told: Situation, health: Health, groups: Mapping[int, GroupHeal
         told,
         groups=frozenset(groups),
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
+        # Starting is no advice for a group that may be lost, was given up, or was left out by a rebuild.
         stopped=frozenset(with_dead_peers - told.down - told.retired - told.left_out),
         down=maybe_lost | set(map(gid_in, blocking)),
         blocking=blocking,
@@ -202,13 +204,17 @@ def _with_peers(told: Situation, health: Health, old: Mapping[str, PeerStatus]) 
     empty = [row for row in health.rows if row["state"] == "empty"]
     serving_groups = {row["gid"] for row in answering if row["gid"] and _serves_a_shard(row)}
     given_up = told.retired
-    if told.num:  # a later rebuild forgets that a group was given up, but its peers still claim shards
+    # A later rebuild forgets that a group was given up, but its peers still claim shards. Without a configuration (`num`
+    # is 0 or None), the members are not known.
+    if told.num:
         given_up = given_up | (serving_groups - told.members)
     returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
     returned |= {row["address"]: row["name"] for row in (*answering, *empty) if row["gid"] in given_up}
+    # `unstarted` has the incarnations of controllers that `cluster.toml` does not know to have run. A commit proves it.
     controllers_have_run = any(row["commit"] and row["incarnation"] in told.unstarted for row in answering)
     return replace(
         told,
+        # Served shards prove that there was a configuration. For a local cluster, `up` records that in `cluster.toml`.
         has_a_past=told.has_a_past or (bool(serving_groups) and not told.local),
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),

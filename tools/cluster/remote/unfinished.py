@@ -240,7 +240,9 @@ def _rebuild(now: Situation) -> Step:
 
 def _recovery(now: Situation, lost: frozenset[int]) -> Step:
     """Advise how to finish or begin the recovery of the `lost` groups."""
-    waiting = lost & (now.left_out | now.retired)  # the others are only down, and nobody has given them up yet
+    # A rebuild has gone on without the `left_out` groups, and a recovery has given up the `retired` ones. The others are
+    # only down, and may come back.
+    waiting = lost & (now.left_out | now.retired)
     texts = [f"the shards of {_named(waiting)} wait for a recovery"] if waiting else []
     texts += [f"The {recovery.text} was interrupted, or still runs" for recovery in now.recoveries]
     cancels = [command("shardkv ctrl cancel", recovery.id, dir=now.folder) for recovery in now.recoveries]
@@ -267,7 +269,9 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
     if not now.members - lost:  # no member is left to take the shards
         target, add_target = _target(now)
         commands += add_target
+        # In a local cluster `recover` itself creates and starts the target. One with a leader runs already.
         if not now.local and target not in now.leading:
+            # Empty peers show that this cluster is started with options, not with settings files.
             how = "--found group" if now.empty else "shardkv serve --new"
             when = "Between `group add` and `recover`" if add_target else "Before `recover`"
             texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")

@@ -74,9 +74,11 @@ def check_crashes(
                 raise refusal(
                     f'the kind "{kind}" needs a real process: pass the folder of its files, like folder=tmp_path'
                 )
+        # An action that requires a first argument wants `acknowledge`; a check that requires a second, `acknowledged`.
         if recover or timeout_s != TIMEOUT_S or requires(action, 0, "") or requires(check, 1, ""):
             raise TypeError("check_crashes: recover=, timeout_s= and the arguments for acknowledgements need folder=")
         return check_in_process(action, check, setup, runs, strict)
+    # An empty string would resolve to the current folder.
     if not isinstance(folder, str | os.PathLike) or not folder:
         raise TypeError(f"check_crashes: folder must be a path, like tmp_path, not {folder!r}")
     if playing.world is not None:

@@ -58,12 +58,16 @@ def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], s
         ordered_end = next(orders, "")
         last = {event["event"]: event for event in run.events}
         time_ms = int(run.events[-1].get("time", 0))
+        # A peer logs "failpoint" before a planned crash, "error" before it exits with a message, and "stopped" at a clean
+        # end. A traceback is not the cause if the peer then stopped cleanly, or lived until the test killed it. But a
+        # stop by the test runs the peer's shutdown, in which a bug can still strike.
         if "failpoint" in last:
             yield PeerEnd(time_ms, process.name, crashed_at(last["failpoint"]["point"]), is_planned=True)
         elif (text := _traceback(run)) and ordered_end in ("", STOPPED) and "stopped" not in last:
             if run is runs[-1]:  # a traceback has no time of its own, but this one is the file's last write
                 time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6)
             why = last_error(text)
+            # SIGINT leaves a traceback too, but is no bug.
             is_signal = why.startswith("KeyboardInterrupt")  # tidy: Python's words
             yield PeerEnd(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
         elif "error" in last:

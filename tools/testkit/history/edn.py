@@ -46,6 +46,7 @@ def read_edn(text: str) -> Iterator[Any]:
                 case "open":
                     outer.append((word, items))
                     items = []
+                    # This loop does not recurse, but `frozen` and the code that prints values do.
                     if len(outer) > DEPTH_MAX:
                         raise ValueError(TOO_DEEP)
                 case "close":
@@ -61,6 +62,7 @@ def read_edn(text: str) -> Iterator[Any]:
                 case "text" | "atom":
                     _add(items, _atom(word))
             place = token.end()
+            # A `DISCARD` must stay until the value that it cancels has come.
             has_whole_value = not outer and items and items[-1] is not DISCARD
             if has_whole_value:
                 yield from items

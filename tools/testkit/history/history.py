@@ -65,9 +65,11 @@ class Op:
         if self.op == "put":
             asked += f"={text_of(self.value)}"
         elif self.op == "txn":
+            # A transaction's answer repeats its steps, with what the reads have found.
             steps = self.value if self.answer is NOT_TOLD else self.answer
             return f"{client}: {_steps(steps)} -> {self.result} {self._times()}"
         elif self.op not in OPS and self.value is not None:
+            # Not for a get, whose value is its outcome, nor for a delete, which takes none.
             asked += f" {text_of(self.value)}"
         if self.version is not None:
             asked += f" if version {self.version}"
@@ -336,6 +338,7 @@ def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> N
     filled = {name.removesuffix("_hex") for name, value in row.items() if value}
     happened = row.get("happened")
 
+    # `happened` comes from the servers' logs, which can know a result that the client never got.
     needs_reply = result not in ("maybe", "failed") and not happened
     if needs_reply and end == FOREVER:
         raise BadHistory(f"the result is {result!r}, but there is no end: without one, the answer cannot be checked")
@@ -343,10 +346,12 @@ def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> N
     reply_fields = {"answer", "now", "value"} if kind == "get" else {"answer", "now"}
     # If a reply came, even 0 or "" may be its answer.
     recorded = reply_fields & (filled if end == FOREVER else given)
+    # A missing result counts as "maybe", whose answer is ignored. With `happened`, these fields come from the logs.
     if recorded and "result" not in given and "happened" not in given:
         raise BadHistory(
             f'there is no result, so {min(recorded)} would not be checked: add "result": "ok" if it is the answer'
         )
+    # Only "ok" has taken effect. "maybe" fits both.
     if happened is not None and result != "maybe" and happened != (result == "ok"):
         raise BadHistory(f"happened contradicts the result {result!r}")
     _check_unused_fields(row, kind, result, filled)

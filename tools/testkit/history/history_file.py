@@ -82,6 +82,7 @@ def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
     # Text of no known format also comes here, and gets the error of the JSON decoder.
     rows = list(_json_rows(text))
     first_row = rows[0][1] if rows else {}
+    # Jepsen calls the operation "f". A row with "op" is ours, and a "type" in it is reported as an unknown field.
     is_jepsen_event = "type" in first_row and "op" not in first_row
     if is_jepsen_event:
         return _of_jepsen(Events((row for _, row in rows), model, by_key=by_key), model)

@@ -72,6 +72,7 @@ class Events:
         name = event.get("f", ops[0] if len(ops) == 1 else None)  # histories for Elle may leave it out
         # Jepsen numbers its clients. A process with a name may be a client too, or something like a second nemesis.
         is_surely_client = isinstance(process, int) or client in self._running
+        # A nemesis logs :info without an :invoke, or names that the model lacks. Empty `ops` allow every name.
         is_foreign = event["type"] == "info" or (ops and name not in ops)
         if is_foreign and not is_surely_client:
             self.left_out.add(client)
@@ -116,7 +117,7 @@ class Events:
             if value_counts:
                 raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
         elif is_pair and value[1] is None and event["type"] == "invoke" and name in self._model._without_value:
-            # `jepsen.independent` begins a read with [KEY nil].
+            # `jepsen.independent` begins a read with [KEY nil]. An operation that takes nothing would lose that key.
             raise BadHistory(f"a {name} takes no value: if {text_of(value):.40} is [KEY VALUE], add --by-key")
         if not key_parts:
             return None, value
@@ -141,9 +142,11 @@ class Events:
             return replace(op, result=result, end=FOREVER if result == "maybe" else time)
         op = replace(op, result="ok", end=time)
         if isinstance(self._model, VersionedModel):
+            # This model has no `answer`: what a get has read belongs in `value`.
             return self._ended_key_value(op, value)
         # In Jepsen an operation that returns nothing echoes the value with which it began. A read of nil and a transaction
-        # whose lists were all empty look the same, but their values are answers.
+        # whose lists were all empty look the same, but their values are answers. So is the nil of any operation that
+        # takes nothing (`_without_value`), such as a dequeue from an empty queue.
         always_answers = op.op in (*self._model._without_value, *self._model.reads)
         if always_answers or (op.op == "txn" and value is not None):
             return replace(op, answer=value)

@@ -67,6 +67,7 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     ops = list(history)
     model = model or VersionedModel()
     ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
+    # `step` knows only these results. A subclass may have others, and may read other fields.
     if type(model) is VersionedModel:
         for op in ops:
             # The result of an operation that did not happen is never used.
@@ -88,6 +89,7 @@ def _why_ignored(op: Op, model: Model) -> str:
 
     A listed write may have any extra detail, such as the value that it has replaced.
     """
+    # It had no effect and got no answer, so there is nothing to ignore.
     if op.result == "failed":
         return ""
     if type(model) is VersionedModel:
@@ -101,6 +103,7 @@ def _why_other_model_ignores(op: Op, model: Model) -> str:
     """Return why a model other than that of keys and values would ignore the result of `op`, or ""."""
     # A user's model may list no operations. If it names its reads, all others are writes.
     is_known = op.op in model.ops if model.ops else bool(model.reads)
+    # An operation that takes nothing, such as a dequeue, is also called for its result.
     is_read = op.op in (*model.reads, *model._without_value)
     if op.result == "maybe" or (is_known and not is_read):
         return ""
@@ -119,6 +122,7 @@ def _why_get_ignored(op: Op) -> str:
     """Return why the model of keys and values would ignore what a get has read, or ""."""
     if op.result == "no key" and op.value:
         return "a get that found no key has no value"
+    # `version` is a write's condition, which `History.begin` takes. The version that a reply names is `now`.
     if op.result == "ok" and op.version and op.now is None:
         return "the version of a get would be ignored: give it to `end`, not to `begin`"
     # This model never reads `answer`. That is harmless unless the value that was read is only there.
@@ -248,6 +252,7 @@ class VersionedModel(Model):
         known: list[Known] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
         for op in ops:
+            # Leave out what has neither an effect nor an answer. `happened` is what the servers' logs tell, if anything.
             is_unanswered_get = op.op == "get" and op.result == "maybe"
             if op.result == "failed" or op.happened is False or is_unanswered_get:
                 continue
@@ -259,6 +264,8 @@ class VersionedModel(Model):
             elif op.result != "maybe":
                 known.append(Known(op, op))
             elif witnesses:
+                # It happened before the first of these gets ended. If that was before its own start, `max` keeps the put
+                # possible, so that the search blames the get.
                 first_seen = min(get.end for get in witnesses)
                 done = replace(op, result="ok", now=None, end=max(first_seen, op.start))
                 known.append(Known(_versioned(done, witnesses, self._jumps), op))
@@ -293,10 +300,11 @@ def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     """Return the state after a known operation, or `IMPOSSIBLE` if its answer does not fit `state`."""
     result = op.result
     if result == "no key":
-        needs_key = op.op != "put" or bool(op.version)  # any other put would have created it
+        # A put without a condition, or with version 0 ("must be missing"), would have created the key.
+        needs_key = op.op != "put" or bool(op.version)
         return state if state.value is None and needs_key else IMPOSSIBLE
     if result == "mismatch":
-        # Both the state and the reply must allow another version than the expected one.
+        # Both the state and the reply (`op.now`) must allow another version than the expected one (`op.version`).
         state_may_differ = state.may_be(op.now) and not (state.exact and state.version == op.version)
         reply_may_differ = op.version is not None and op.now != op.version
         return _known(state, op.now) if state_may_differ and reply_may_differ else IMPOSSIBLE

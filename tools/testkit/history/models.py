@@ -84,11 +84,13 @@ class RegisterModel(Model):
         known: list[Known] = []
         rest: list[Op] = []
         for op in ops:
+            # If the servers' logs tell whether it `happened`, the base class settles it.
             is_unknown_write = op.op == "write" and op.result == "maybe" and op.happened is None
             if not is_unknown_write:
                 rest.append(op)
             elif writers[op.value] == 1 and first_seen.get(op.value, FOREVER) < FOREVER:
-                # Nothing else wrote this value, so the write happened before the value was seen.
+                # Nothing else wrote this value, so the write happened before the value was seen. If that was before its
+                # own start, `max` keeps the write possible, so that the search blames the reader.
                 known.append(Known(replace(op, result="ok", end=max(op.start, first_seen[op.value])), op))
             elif op.value in first_seen or any_refused:
                 # A value that nobody has seen can only explain a refusal. Without one, the write is dropped.
@@ -204,6 +206,7 @@ class SetModel(Model):
         rest: list[Op] = []
         for encoded, op in pairs:
             is_only_add = op.op == "add" and adds[op.value] == 1
+            # -1 is never in `first_seen`. With several adds of a member, a read proves none of them.
             number = self._bits.get(op.value, -1) if is_only_add else -1
             is_unknown = op.result == "maybe" and op.happened is None
             # A member that was there from the beginning proves no add.
@@ -285,6 +288,7 @@ class QueueModel(Model):
         if None in self.initial or any(map(_enqueues_null, ops)):
             return super()._sort_out(ops)  # the rules below take the answer null for an empty queue
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
+        # `_unknown_enqueues` sorts those out. One that `happened` according to the servers' logs is known.
         without_unknown_enqueues = [op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened]
         plain = super()._sort_out(without_unknown_enqueues)
         dequeues = [op for op, _, _ in plain.known if op.op == "dequeue" and op.result == "ok"]
@@ -296,7 +300,7 @@ class QueueModel(Model):
         possible = _dequeues_possible(stays, added, removed_by)
         for op, told, _ in plain.known:
             if op.op == "dequeue":
-                # An operation that ends before it begins fails the search at once.
+                # An operation that ends before it begins fails the search at once. The lowest `rank` is tried first.
                 known.append(Known(op if possible(op) else replace(op, end=-FOREVER), told, rank=-FOREVER))
         return Sorted.of([*_in_order(stays), *known], plain.unknown + unknown)
 
@@ -375,6 +379,7 @@ def _in_order(stays: Sequence[Stay]) -> Iterator[Known]:
             left_before += 1
         start = max(stay.came.start, latest_start[left_before - 1] if left_before else -FOREVER)
         narrow = replace(stay.came, start=start, end=min(stay.came.end, deadlines[stay.told]))
+        # The search first tries the enqueues in the order in which their values left.
         yield Known(narrow, stay.told, rank=stay.out_end)
 
 

@@ -79,12 +79,15 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     """Draw the operations of one key, under the values that the longest order found gives to it."""
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
     near = _window(ops, key)
+    # The wrong operations are drawn even outside of the window. `stuck` are those that could not come next.
     shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
     begin = min((op.start for op in shown), default=0.0)
     end = max((op.end if op.end != FOREVER else op.start for op in shown), default=1.0)
     end = max(end, begin + 1e-6)  # the axis needs a length
     lanes = []
+    # Without an order there are no values to draw. The verdict on transactions never has one.
     if key.order:
+        # A history of a single object, such as a queue, has the empty key.
         name = f"key {text_of(key.key)}" if key.key else "state"
         lanes.append(Lane(name, [span for span in _values(key, end) if span.until > begin]))
     lanes.extend(_client_lanes(shown, key, end))

@@ -201,6 +201,7 @@ class Model:
     def _step(self, state: Any, op: Op) -> Any:
         """Return the state after a known operation, or `IMPOSSIBLE` if its answer does not fit `state`."""
         applied = self.apply(state, op)
+        # The object refuses it in this state. Clients record that as a result, or as the answer False.
         if applied is None:
             was_refused = op.result != "ok" or op.answer is False
             return state if was_refused else IMPOSSIBLE
@@ -360,6 +361,7 @@ class Search:
         while stack:
             place = stack[-1]
             low, bits = place.node[:2]
+            # All known operations are explained. The remaining unknown ones need not have happened.
             if low == total:
                 return self._verdict("ok", path, place.node)
             if not place.options and not place.complete:
@@ -555,6 +557,7 @@ class Conflict:
 
     def _facts(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
         """Return as few of `ops` as stay wrong when the other answers are taken back. `before` are further unknown ones."""
+        # What the servers' logs tell of an unknown outcome (`happened`) is a fact too.
         facts = [op for op in ops if op.result != "maybe" or op.happened is not None]
         weak = before + [op for op in ops if op.result == "maybe" and op.happened is None]
         weaker = {id(op): self._weaker(op) for op in facts}  # by identity, because two operations may be equal

@@ -121,6 +121,7 @@ class AppendModel(Model):
             return op  # there are no two lists of steps to compare
         asked = steps_of(replace(op, answer=op.value))  # as an answer, so that `steps_of` keeps the reads
         if op.answer is NOT_TOLD:
+            # A request has null in its reads. Elements there are a result in the wrong field.
             if any(step.found for step in asked):
                 raise ValueError("what a read has in value would not be checked: put what it returned into answer")
         elif _appends(asked) != _appends(steps_of(op)):
@@ -196,6 +197,7 @@ class _Transactions:
                     known = step.element in initial.get(step.key, ()) or (step.key, step.element) in self.writer
                     if known:
                         raise ValueError(f"{text_of(step.element)} is appended to list {step.key} twice: {ops[number]}")
+                    # Elements must be unique, because a read identifies the writer by the element alone.
                     self.writer[step.key, step.element] = number
                     if (number, step.key) in self.last:
                         self.previous[step.key, step.element] = self.last[number, step.key]
@@ -259,12 +261,13 @@ class _Transactions:
             yield Anomaly("impossible read", ops, (why,))
             return
         if len(found) > len(longest):  # the elements of `longest` need no second check
+            # No element is appended twice: `__init__` has checked that.
             if len(set(found)) < len(found):
                 yield Anomaly("impossible read", (op,), (f"1 read an element of list {key} twice",))
             self.longest[key] = found
             self.reader[key] = number
             yield from self._new_elements(op, key, found, len(longest))
-        # What it saw of the others must not end in the middle of a transaction.
+        # What it saw of the others must not end in the middle of a transaction. An initial element has no writer.
         writer = self.writer.get((key, found[others - 1])) if others else None
         if writer is not None and writer != number and self.last[writer, key] != found[others - 1]:
             why = f"2 read list {key} before 1 had appended {text_of(self.last[writer, key])}, too"
@@ -402,6 +405,7 @@ class _Graph:
         """
         nodes = sorted(group)
         doubled = self._doubled(nodes)
+        # "" leaves a moment, and "conflict" is from `_with_conflicts`. Snapshot isolation ignores real time, so no "rt".
         inner = next(_groups(doubled, {"", "ww", "wr", "rw", "conflict"}), None)
         if inner is None:
             return []
@@ -456,6 +460,7 @@ class _Graph:
         best_size = len(self.ops) + 1  # in transactions; moments do not count
         visited_limit = self.visited + VISITED_MAX
         for _, number, edge in sorted(begins, key=lambda begin: begin[:2]):
+            # No transaction has an edge to itself.
             is_shortest_possible = best_size == 2
             if is_shortest_possible or self.visited > visited_limit:
                 break

@@ -507,12 +507,14 @@ class _Watcher:
             raise BadTrace(f"{old} and {new} were swapped: RENAME_EXCHANGE is not modelled")
         if source is None or target is None:
             raise BadTrace(f"{old} was renamed to {new}: only renames inside the recorded folder are modelled")
-        if (node := self._node(old)) == self._paths.get(new):  # also two hard links of one file both stay
+        # rename(2) does nothing if both names are the same file, even if they are two hard links.
+        if (node := self._node(old)) == self._paths.get(new):
             return []
         self._rename_paths(old, new, node)
         self._rename_in_processes(old, new)
         old_directory, old_name = source
         new_directory, new_name = target
+        # A `Names` is an atomic change of one directory. A move between two takes one for each, which names the other.
         if old_directory == new_directory:
             return [Names(old_directory, ((old_name, None), (new_name, node)))]
         return [

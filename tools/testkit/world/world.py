@@ -167,8 +167,8 @@ class World:
         """When it ended, in virtual seconds."""
         self._early: list[Callable[[], None]] = []
         self._made: list[str] = []
-        self._has_asyncio_host = False
         """The names of the hosts that `host` has made."""
+        self._has_asyncio_host = False
         self._guest: object = None
         """What a simulated shardkv keeps here, if one was started."""
         self.here = self._new_host("test", (), Host)
@@ -278,6 +278,7 @@ class World:
         if not (kinds := kinds_in(kinds, FAULTS)):
             raise ValueError("`kinds` is empty: name at least one fault")
         names = self._fault_targets(hosts, kinds)
+        # All hosts that `host` has not made are peers of a cluster, which keep nothing in their hosts' folders.
         own = [name for name in names if name in self._made]
         if not own and (of_disks := [kind for kind in kinds if kind in OF_DISKS]):
             raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
@@ -287,6 +288,8 @@ class World:
             faults = list(drawn(self.rng("faults", begin_s), names, begin_s, seconds, kinds, every_s, lasts_s))
             faults = [self._on_a_real_folder(fault, own) for fault in faults]
         else:
+            # A plan replaces the seed's faults when a failure is shrunk. It covers the whole run, so take those of this
+            # period that no concurrent call has taken.
             due = [fault for fault in self._plan.faults if begin_s <= fault.begin_s < begin_s + seconds]
             faults = [fault for fault in due if fault not in self.faults]
         self.net._all_known(fault.host for fault in faults)

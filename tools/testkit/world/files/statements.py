@@ -172,6 +172,7 @@ def _begin(environment: Any, db: Any = None, parent: Any = None, write: bool = F
 def _stand_in(database: str, cls: type, name: str) -> Method:
     """Return the replacement for a method of a database: it adds crash points, and in a thread the time of a sync."""
     real = vars(cls)[name]
+    # Leaving a `with` block commits.
     call = "commit" if name == "__exit__" else name
     in_parts: dict[str, Method] = {"executemany": _by_row, "executescript": _by_statement}
 
@@ -179,6 +180,8 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
     def method(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         host = files_or_none()
+        # Nothing is simulated outside of a host, on the test's own host (which has no `disk`), or in the `finally` blocks
+        # of a dead one (`dying`). Otherwise a thread needs the time of a sync, and a sweep or trap needs points (`watched`).
         if (
             host is None
             or host.disk is None
@@ -189,9 +192,11 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
         if name in EXECUTES and cls is not sqlite3.Cursor:
             # A connection's methods are shortcuts for a new cursor's, and `in_parts` needs that cursor.
             return getattr(sqlite3.Connection.cursor(args[0]), name)(*args[1:], **options)
+        # A commit takes time only in a thread, and only if a database was opened on the host's disk.
         if not host.system.pace.in_thread or not host.disk.has_databases:
             return with_points(host, *args, **options)
         before = _progress(host, args[0])
+        # Only asyncio hosts refuse this wait. On Trio hosts it is documented to end with "database is locked".
         with _no_waiting(args[0]) if host.system.on_asyncio and database == "SQLite" else nullcontext():
             result = with_points(host, *args, **options)
         after = _progress(host, args[0])
@@ -207,14 +212,17 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
         __tracebackhide__ = True
         if host.disk is None or not (moments := host.moments).watched:
             return real(*args, **options)
+        # A sweep must report a connection that this host has not opened, since no crash closes it.
         if database == "SQLite" and moments.swept:
             _note_connection(host, *args)
+        # The host has no database open, so this one is somebody else's, and gets no points.
         if not host.handles.databases:
             _uses_foreign(host, database)
             return real(*args, **options)
         moments.about_to(f"in {call} of {database}")
         has_statement = name in ("execute", "executemany") and args[1:]
         moments.log(f"{database}: {_short(args[1]) if has_statement else call}")
+        # A database writes its files in C, unseen by the simulated disk. The summary must admit that gap.
         if host.disk.has_databases:
             moments.no_point(
                 f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"

@@ -309,6 +309,7 @@ class Sweep:
             if self.first.skipped:
                 return f"no point was tried: the test is skipped before any {fault} of the sweep"
             return "no point was tried"
+        # The second stage exists only if the recoveries are swept too.
         names = (", ".join(self._names), "the recoveries, each up to its first send")
         points = ", and ".join(stage.text(of) for stage, of in zip(self._stages, names, strict=False))
         has_untried = any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
@@ -323,6 +324,7 @@ class Sweep:
             parts.append(f"the test fails at {_some(self._failed_points, 'point')}")
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
             parts.append(f"it skips itself at {skipped}")
+        # A problem or too many failures stop a sweep. That is not early if nothing was left to try.
         if self._stopped and any(stage.waiting for stage in self._stages):
             parts.append("stopped early")
         gaps = [f"not tried: {gap}" for gap in sorted(self.gaps)]
