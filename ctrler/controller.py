@@ -299,13 +299,16 @@ class Controller:
                 try:
                     return await self._carry_out(state, state.running)
                 except ChangeOver:
+                    # Another controller has finished the change.
                     break
                 except ChangeOutdated:
+                    # The change was cancelled, or a group has new addresses: read the store again.
                     pass
                 except SourceEmptied as error:
                     # Waiting cannot bring the group's shards back.
                     recover = command("shardkv recover", error.gid)
                     self._progress.trouble = ""
+                    # Another controller may have ended the change meanwhile.
                     with suppress(NotRunning):
                         await self._cancel_because(num, f"group {error.gid} has lost its data; run `{recover}`")
                 except UnexpectedReply:

@@ -54,13 +54,16 @@ class Copier:
     async def _act(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
         """Do the next action of `copy`, and report the result to it. `room` holds its share of the freeze limit."""
         match copy.action:
+            # RECHECK comes just before the freeze: the target may have gone down while the copy waited.
             case Action.PROBE | Action.RECHECK:
                 _target_is_at(copy, await calls.probe())
             case Action.MEASURE:
+                # The shard's size decides whether a live copy is worthwhile.
                 assert self._status_of is not None, "a source without clients is not measured"
                 calls.waits_for(calls.source, "freeze")
                 copy.measured(await self._status_of(calls.source, calls.shard), trio.current_time())
             case Action.NOTE:
+                # The source tracks which keys change, for the patches of a live copy.
                 copy.noted(*await calls.note(), trio.current_time())
             case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
                 await self._copy_pages(copy, calls)
@@ -72,10 +75,11 @@ class Copier:
                 try:
                     _target_is_at(copy, await calls.install(copy.summary))
                 except CopyRefused as refusal:
+                    # The target's copy does not match the source's summary, so the shard must be copied again.
                     copy.refused(str(refusal))
             case Action.RESTART:
                 # The target has dropped the copy that it refused. Repeated refusals suggest damage at the source, so the
-                # retries slow down, and the status says why.
+                # retries slow down, and the status says why. After the first refusal `pause_s` is still 0.
                 if copy.pause_s:
                     trouble = f"shard {calls.shard} was copied {copy.refusals} times and not installed: {copy.trouble}"
                     await calls.pause(copy.pause_s, trouble)

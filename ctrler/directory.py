@@ -219,6 +219,7 @@ class GroupDirectory:
                 return
             # The report may come from a second group with this number. So a member without an identity, as just after its
             # join, first gets one at the known addresses. If that fails, nothing tells the two apart, and the report counts.
+            # A first report has no known addresses to ask, and below that level groups have no identities.
             may_lack_identity = known and not identity and self._level() >= features.IDENTITIES
             if may_lack_identity and gid in (await self._records.read_state()).members:
                 with suppress(Unavailable, Refused):

@@ -132,21 +132,25 @@ def decide(
         if owner is not None:
             decision.owners.append(owner)
             decision.tasks |= _cleanup_tasks(shard, records, owner)
+            # Its move has not arrived, so the source serves it again.
             if records[owner].state == State.FROZEN:
                 decision.undone.append(shard)
             continue
         # No answer has a copy that is certainly the latest, so follow the shard to where the groups have sent it.
+        # A record's `gid` is the group that the shard went to: None if it was not sent, NOBODY if no group was left.
         newest_first = sorted(records.items(), key=lambda item: -item[1].num)
         sent_to = {
             gid: record.gid for gid, record in newest_first if record.gid is not None and record.gid not in answers
         }
+        # The caller can still ask these targets, at the addresses that their sources remember.
         unasked = {to: answers[gid].addresses[to] for gid, to in sent_to.items() if to not in (NOBODY, *lost, *retired)}
         hints |= unasked
         if lost and not unasked:
             # Only a lost group can have it. Without a trace, any of them will do, because they are recovered together.
             decision.owners.append(next((to for to in sent_to.values() if to in lost), min(lost)))
             decision.orphans.append(shard)
-        elif not lost and newest_first and newest_first[0][1].gid == NOBODY:  # the last group has left
+        elif not lost and newest_first and newest_first[0][1].gid == NOBODY:
+            # The last group has left, and there is no lost group that could have got the shard since.
             decision.owners.append(NOBODY)
         else:
             unclear.append(shard)
@@ -180,11 +184,13 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
 
     Raises `Refused` if one group serves the shard while another has a copy that is as new or newer.
     """
+    # A shard that is deleted, or has only partly arrived, is no copy.
     copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
     if not copies:
         return None
     holder = _newest_holder(shard, copies)
     newest = copies[holder]
+    # A frozen record's `gid` is the target of its move. It is NOBODY if the last group was leaving.
     has_target = newest.state == State.FROZEN and newest.gid != NOBODY
     if has_target and _may_have_arrived(holder, records, asked, lost):
         return None  # the target may have accepted writes that the frozen copy lacks
@@ -195,6 +201,7 @@ def _newest_holder(shard: int, copies: Mapping[int, Holding]) -> int:
     """Return the group with the newest of these copies. Raises `Refused` if another serves one that was not given up."""
     # Under one number, a source that was told to keep the shard comes before a target that serves it: an operator has
     # given up that target's copy. A frozen source comes last.
+    # `came_with_num` marks the target of the change `num`.
     holder = max(
         copies, key=lambda gid: (copies[gid].num, copies[gid].state == State.SERVING, not copies[gid].came_with_num)
     )
@@ -214,6 +221,7 @@ def _may_have_arrived(
 ) -> bool:
     """Return whether the target may have served a shard whose newest known copy is frozen at `source`."""
     frozen = records[source]
+    # Only the target, `frozen.gid`, could say that it has not.
     if frozen.gid not in asked:
         return True
     # A target is probed before the freeze. If it knows nothing of that, it has lost what it had.
@@ -223,6 +231,7 @@ def _may_have_arrived(
     if target.num == frozen.num:
         return False  # if it served the shard, its copy would be the newest
     # The target has seen later changes, so it may have served the shard and passed it on. Look for traces of that.
+    # A record has a `gid` if its group has sent the shard on. `brought_by` is the change that had brought it there.
     senders = {gid: record for gid, record in records.items() if gid != source and record.gid is not None}
     sent_newer_copy = any(record.brought_by >= frozen.num for record in senders.values())
     sent_to_unasked = any(record.num > frozen.num and record.gid not in asked for record in senders.values())
@@ -271,9 +280,11 @@ class Rebuild:
         controller = self._controller
         require_repair_level(self._level.committed(), "a rebuild")
         current = (await controller.init_controller()).current
+        # A repeated request gets the outcome of the first one.
         if (done := await controller.records.replay(request)) is not None:
             return done
         async with controller.records.recording_refusal(request):
+            # During an unfinished restore the groups may hold only a part of the backup.
             if await controller.pending_rebuild_or_restore() == "restore":
                 raise Refused(PENDING_WORK_TEXT["restore"])
             self._require_rebuild_allowed(current)
@@ -307,8 +318,10 @@ class Rebuild:
         }
         members = sorted({*decision.owners, *left_out, *holders} - {NOBODY})
         await in_batches(list(self._groups().items()), lambda known: self._report(*known))
+        # A configuration needs a peer's name for each member, even for a lost one whose addresses nobody knows.
         names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(record.num for held in answers.values() for record in held.shards.values())])
+        # `GAP` is a margin: lost groups may have seen higher numbers.
         config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(peers) for gid, peers in names.items()})
         repair = Repair(
             REBUILD, current.num, config.num, tuple(sorted(left_out)), self._description(answers, members, decision)

@@ -77,6 +77,7 @@ async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
         outcome = await controller.records.outcome_of(asked.id)
         repairs = controller.repairs()
         done = state.members.isdisjoint(asked.lost)
+        # A request has an outcome once it has ended. Before that its change runs, or is not posted and has number 0.
         if outcome is not None:
             if not outcome.cancelled:
                 recoveries.append(RecordedRecovery(asked, outcome.num, done))
@@ -110,6 +111,7 @@ async def retire(
     """
     require_repair_level(level, "a recovery")
     current, _ = await controller.current()
+    # Number 0 is the empty configuration of new controllers, which do not know what shards the groups had.
     if not current.num:
         raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
     require_all_left_out(gids, current, controller.repairs())
@@ -140,9 +142,11 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
     The targets are raised to `level`. Raises `Refused` if the recovery is not possible or is cancelled, and `Maybe` or
     `Unavailable` if it must be asked for again.
     """
+    # Its cancel is being written, and `replay` would not see that yet. It must not be posted meanwhile.
     if request in controller.records.refusing:
         raise Maybe("the recovery is being cancelled; ask again")
     current = (await controller.init_controller()).current
+    # A repeated request gets the outcome of the first one.
     if (done := await controller.records.replay(request)) is not None:
         return done
     lost = sorted(current.groups.keys() & order.lost)
@@ -151,6 +155,7 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
     async with controller.records.recording_refusal(request):
         await _require_no_other_recovery(controller, lost, request)
         config = _config_after_recovery(current, lost, order, controller.repairs())
+        # A `held` shard needs no keys from the operator: a surviving group has its latest copy.
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
         text = f"recovery of {listed('group', lost)}" + (f": {order.text}" if order.text else "")
         repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
@@ -205,9 +210,11 @@ def _config_after_recovery(
     The order's new groups are eligible, or else the members that are not lost. Raises `Refused` if a lost group is not
     retired yet, a new one is retired, or no group can take the shards.
     """
+    # A group that is not retired could come back, and serve its shards beside their new owners.
     if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
         raise Refused("a recovery takes shards from retired groups, and gives them to others")
     groups = {gid: names for gid, names in current.groups.items() if gid not in lost}
+    # A target that is a member already keeps its peers: the operator's files may be older.
     groups |= {gid: tuple(addresses) for gid, addresses in order.new_groups.items() if gid not in groups}
     eligible = sorted(order.new_groups or groups.keys() - repairs.lost)
     if not eligible:
@@ -216,6 +223,7 @@ def _config_after_recovery(
     try:
         return ShardConfig(_num_after_recovery(current, order, repairs), owners, groups)
     except ValueError as error:
+        # `ShardConfig` checks the groups and owners, which come from the operator's order.
         raise Refused(str(error)) from error
 
 
@@ -238,6 +246,8 @@ def _owners_after_recovery(
 
 def _num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Repairs) -> int:
     """Choose a number above all that the lost groups have seen, because the keys' new versions are derived from it."""
+    # `order.highest` is the highest number in the copies to recover from. If it is above ours, or a rebuild could not ask
+    # some groups, the lost peers may have seen still higher ones. `GAP` is the margin for those.
     rebuilt_without_groups = any(repair.kind == REBUILD and repair.lost for repair in repairs.made)
     may_have_missed_changes = order.highest > current.num or rebuilt_without_groups
     if may_have_missed_changes:

@@ -231,6 +231,7 @@ class ControllerService:
         """Answer the most frequent requests from this peer's state. For others, start a task or redirect to the leader."""
         sender = call.request
         if isinstance(request, Query) and request.num is None:
+            # Without a number it asks for the current configuration, as every client does. That needs no task.
             self._query(call)
         elif isinstance(request, ListTokens) and self._state_is_current:
             # Every peer asks for the tokens every two seconds. If a majority had to confirm each of these reads, the
@@ -241,8 +242,10 @@ class ControllerService:
             call.read(self.group, partial(self._standing, request), call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
             # Every peer asks the followers, too. Calling `Node.leader` would wake the idle group each time.
+            # Only a `Node` has a core that can be asked instead.
             call.reply(self._not_leader(self.group.core.state.leader))
         elif self._tasks is None or not self.group.is_leader():
+            # `_tasks` is set and cleared a moment after the role has changed, so both are checked.
             call.reply(self._not_leader(self.group.leader()))
         elif sender.role < Role.ADMIN and self._serving[sender.token] >= SERVING_MAX:
             # Each request costs a task, so one token must not start them without limit.
@@ -312,9 +315,11 @@ class ControllerService:
         earlier release.
         """
         gid = request.gid
+        # A peer sends its address only if its group has held shards.
         if request.addresses is not None:
             self._note_used_group(gid, request.addresses)
         try:
+            # New controllers have neither record. The reply then has None for the tokens, so that peers keep theirs.
             current = _record(self.machine, view, CURRENT)
             tokens = _record(self.machine, view, TOKENS)
             repairs = self._repairs(view)
@@ -325,7 +330,8 @@ class ControllerService:
         epoch = repairs.epoch if num else 0  # clients prefer the highest epoch, so show it only with a configuration
         reply = [int(Code.OK), epoch, num, gid in repairs.retired, grants]
         if self._replica and self._replica.hears_all():
-            # No rebuilt controller can then be at these addresses. A peer that knows just these need ask only the leader.
+            # This peer leads, and all other members answer it. So no rebuilt controller can be at these addresses, and a
+            # peer that knows just these need ask only the leader.
             reply.append(digest_of(self._replica.controllers()))
         return reply
 
@@ -405,6 +411,7 @@ class ControllerService:
                 return await pass_on(controller, gid, command)
             case RetireGroups(gids, arrived, recovery):
                 await retire(controller, gids, arrived, recovery, self._level.committed())
+            # STANDING and the list of tokens come here only at a new leader, whose state may still be behind.
             case GetStanding():
                 await controller.read_state()  # after this read, the peer's own state is up to date
                 return self._standing(request, self.group.view)

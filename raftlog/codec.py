@@ -393,6 +393,7 @@ def _unpack_snapshot(value: Any) -> tuple[int, LogId]:
 
 def encode_message(message: Message) -> list[Any]:
     """Return the array for a message. `dumps` encodes it as a part of a frame."""
+    # `behind`, `needed` and `no_lease` go into the tag, so that older programs can read a message without them.
     match message:
         case RequestVote(term, last, pre, transfer):
             return [_REQUEST_VOTE, term, pack_log_id(last), pre, transfer]

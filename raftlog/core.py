@@ -88,12 +88,14 @@ class RaftCore:
         """Return the time by which `on_time` must be called next, or infinity if no timer is running."""
         state = self.state
         due = INFINITY
+        # Once the disk is given up (`stalled`), its timer would be due for ever.
         if state.durability.in_flight_since is not None and not state.stalled:
             stalls_at = state.durability.in_flight_since + state.config.storage_stall_s
             # Regular calls during a save let `CoreState.at` tell a paused process from a slow disk.
             due = min(stalls_at, state.now + state.config.election_min_s)
         match state.role:
             case Leader() as leader:
+                # At `ask_due` an append is late, and at `read_due` a read. Each needs an extra heartbeat.
                 due = min(due, leader.next_heartbeat, leader.ask_due, leader.read_due(state.config.read_hedge_s))
                 saving_since = state.durability.in_flight_since
                 # Once a save is slow, each heartbeat checks it.
@@ -101,6 +103,7 @@ class RaftCore:
                     due = min(due, saving_since + state.config.storage_slow_s)
                 if leader.transfer_to is not None:
                     due = min(due, leader.transfer_until)
+            # `on_time` ignores the timers of a peer that may not campaign, so they would be due again and again.
             case Follower():
                 if state.may_campaign:
                     due = min(due, state.election_deadline, failover.turn_due(state))
@@ -123,6 +126,7 @@ class RaftCore:
                 state.mark("storage stalled")
                 self.storage_failed()
             if now >= saving_since + state.config.storage_slow_s:
+                # Only a leader hands over, and only to a peer whose last save took at most half as long.
                 self._hand_over(now, (now - saving_since) / 2)
         self._check_quorum(now)
         match state.role:
@@ -138,6 +142,7 @@ class RaftCore:
                     leadership.hedge(state, leader, now)
             case Follower() | Candidate() as role:
                 if not state.may_campaign:
+                    # It is not electable, or a save is under way, so that a new term could not be saved now.
                     pass
                 elif now >= state.election_deadline:
                     won_pre_vote = election.campaign(state, now)  # at once only if it is the only voter
@@ -263,6 +268,7 @@ class RaftCore:
             case RequestVote():
                 election.on_request_vote(state, sender, message, now)
             case VoteReply():
+                # True means that this reply has completed a majority.
                 if election.on_vote_reply(state, sender, message, now):
                     self._on_won(now)
             case AppendEntries() | Heartbeat() | SnapshotChunk():
@@ -271,10 +277,13 @@ class RaftCore:
                     rollback.on_second_leader(state, sender, now)
                 else:
                     self._from_leader(sender, message, now)
+            # A peer that has stepped down may still get replies, and has no use for them.
             case AppendReply() | HeartbeatReply() | SnapshotReply():
                 if isinstance(state.role, Leader):
                     self._from_follower(state.role, sender, message, now)
             case TransferNow():
+                # A successor must be electable and have a state. Just after a restart (`quiet_until`) it votes for nobody,
+                # not even itself, because it may have forgotten a leader that holds a lease.
                 if state.may_lead and now >= state.quiet_until and not isinstance(state.role, Leader):
                     state.mark("transfer received")
                     state.last_leader = (state.term, sender)
@@ -598,13 +607,16 @@ class RaftCore:
         may be given before the effects have been carried out."""
         state = self.state
         if isinstance(state.role, Leader):
+            # All reads that were queued since the last round share one heartbeat round.
             if state.role.queued:
                 leadership.begin_round(state, state.role, state.now)
             leadership.replicate(state, state.role, state.now)
         # Before the save is put together, so that it includes the new mode.
         if state.mode is Mode.RECOVERING:
             self._maybe_recovered()
+        # `save_due` is false during a save (rule 1). A disk that has failed or hangs (`stalled`) gets no more.
         save = self._begin_save() if state.durability.save_due and not state.stalled else None
+        # Rule 2. A promise of what is durable already has no save to wait for.
         if state.durability.promises:
             self._release(state.now)
         committed: tuple[Entry, ...] = ()
@@ -645,6 +657,7 @@ class RaftCore:
         durability = state.durability
         # The installation of a snapshot rewrites the log on disk. Meanwhile only the hard state is saved.
         first = durability.dirty if state.installing is None else None
+        # `first` is the lowest unsaved index. Without it, only a changed term, vote or mode is worth a save.
         if first is None and durability.hard_durable:
             return None
         entries: tuple[Entry, ...] = ()
@@ -655,6 +668,7 @@ class RaftCore:
                 entries = state.log.slice(first, last, state.config.effects_bytes_max)
             covered = entries[-1].id.index if entries else first - 1
             durability.log_end = state.log.id_at(covered)
+            # A truncation does not lower it: after damage, the peer must recover all that it may have acknowledged.
             state.highest = max(state.highest, durability.log_end)
         # A start would take a commit index beyond the stored entries for damage.
         hard = state.hard(min(state.commit, covered))

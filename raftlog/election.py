@@ -120,8 +120,11 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         # The leader is silent because the group is idle. Ask it first; the candidate asks again after `heartbeat_s`.
         end_idle(state, role, now)
         return
+    # A leader that cannot be dialled (`loss.lost`) is not waited for.
     if message.pre and isinstance(role, Follower) and now < role.asked_until and not state.loss.lost:
         return  # the leader has had no time to answer yet
+    # For both kinds, `may_vote` excludes a peer that may have lost promises, or whose disk is slow, has failed or is
+    # installing a snapshot.
     if message.pre:
         # A pre-vote binds nobody, so an earlier vote does not matter, and the reply waits for no save.
         grant = (
@@ -133,6 +136,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         )
         if grant:
             _give_way(state, sender, message, now)
+        # A grant names the election that it is for. A refusal tells the candidate this peer's real term.
         state.send(sender, VoteReply(message.term if grant else state.term, grant, pre=True))
         return
     # A candidate whose reply was lost asks again, and gets the same vote.
@@ -157,6 +161,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         state.follow(None, now)
     state.reset_election_timer(now)
     # The winner sets the group's time from its voters' guesses, and trusts one less that lacks entries.
+    # The programs of a lower level could not decode that flag.
     behind = state.log.last < message.last and state.committed_level >= features.VOTES_SAY_BEHIND
     state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))
 
@@ -179,14 +184,18 @@ def _give_way(state: CoreState, sender: PeerId, message: RequestVote, now: float
 def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: float) -> bool:
     """Count a voter's reply to this peer's request for a vote or a pre-vote. Return True if this peer has won with it."""
     role = state.role
+    # Only a real vote carries the voter's clocks, from which the winner sets the group's time.
     if message.granted and not message.pre and message.term == state.term:
         own_ms = state.guess_ms()
+        # 0 means that the voter has not heard the group's time lately.
         group_ahead_ms = message.time_ms - own_ms if message.time_ms else None
         # While a voter was away, the time may have run slower. Its guess would cut the life of keys written since.
         guess_ms = min(message.wall_ms, own_ms) if message.behind else message.wall_ms
         state.voters[sender] = VoterTime(group_ahead_ms, guess_ms - own_ms)  # also if this peer has won already
+    # The reply is late if the campaign is over, or in its other phase. A pre-vote must never count as a vote.
     if not isinstance(role, Candidate) or role.pre != message.pre:
         return False
+    # A pre-vote asks for the next term. Only a grant repeats that term; a refusal has the voter's own.
     asked_term = state.term + 1 if role.pre else state.term
     if message.granted and message.term != asked_term:
         return False  # granted for another election

@@ -61,6 +61,7 @@ def _plan_turn(state: CoreState, now: float) -> None:
     """If a majority has lost the leader, set the time of this peer's pre-vote. A peer without a state takes no turn,
     because others can serve clients."""
     loss = state.loss
+    # Others' reports are not enough: this peer must have lost the leader too, and know that it used no lease.
     if not loss.lost or loss.without_lease is None or not _would_vote(state, now) or state.needs_snapshot:
         return
     term, leader = loss.without_lease
@@ -79,6 +80,7 @@ def _plan_turn(state: CoreState, now: float) -> None:
     own_end = state.log.last
     turns_before = sum((log_ends.get(peer, own_end), -peer) > (own_end, -state.me) for peer in others)
     turn_at = now + turns_before * state.config.heartbeat_s / TURNS_PER_HEARTBEAT
+    # Each report plans anew, and must not put off a turn that is planned already.
     loss.turn_at = min(loss.turn_at, turn_at)
 
 

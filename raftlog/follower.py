@@ -65,8 +65,10 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
         skip = min(state.log.base.index - prev.index, len(entries))
         prev = entries[skip - 1].id if skip else prev
         entries = entries[skip:]
+        # The whole message lies before the base, where no term is left to compare.
         if prev.index < state.log.base.index:
             prev = state.log.base
+    # Entries are missing before these. The refusal says where this log ends.
     if prev.index > state.log.last.index:
         _refuse(state, sender, message, state.log.last.index + 1, 0)
         return
@@ -77,6 +79,7 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
             # Raft rules this out, and a refusal would make the leader overwrite a committed entry.
             rollback.lacks_committed(state, sender, LogId(term, prev.index))
         else:
+            # The hint lets the leader skip the whole conflicting term at once.
             _refuse(state, sender, message, state.log.first_index_of_term(prev.index, state.commit), term)
         return
     # A leader that went back in time may have given other entries the positions that this log has already.
@@ -84,11 +87,13 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
         return
     _take(state, entries)
     match = message.prev.index + len(message.entries)
+    # A delayed message must not lower it.
     role.match = max(role.match, match)
     state.raise_commit(min(message.commit, match))  # entries beyond `match` may be an older leader's
     if not message.entries and message.commit and state.went_back:
         # An empty append with a commit index is a release: it names the position from which this peer may vote again.
         rollback.on_release(state, message.prev)
+    # A recovering or forming peer takes entries, but must not count for a majority.
     reply = AppendReply(state.term, match, context=message.context, counts=state.mode is Mode.VOTER)
     state.promise(sender, reply, match)
 
@@ -127,21 +132,28 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     peer could be back in an older term and accept other entries there. The leader would then announce commits for entries
     that this peer no longer has.
     """
+    # The leader of an idle group announces a longer silence, which must not start an election.
     role = hear(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
     state.keep_from = message.keep_from
-    # Below that level no leader sets `needed`, so False would mean nothing.
+    # `needed` says that the group has no majority without this peer (see `rollback`). Below that level no leader sets it,
+    # so False would mean nothing.
     if message.needed or state.committed_level >= features.NEEDED_PEERS:
         role.needed = message.needed
+    # Only a leader without a lease may be replaced without a timeout when it dies (see `failover`).
     if message.no_lease:
         state.loss.without_lease = (state.term, sender)
+    # 0 means that the heartbeat carries no time.
     if message.time_ms:
         state.hear_time(message.time_ms)
     last = state.log.last
     # This peer has acknowledged `commit`, so a shorter log proves that its disk is an old copy.
+    # In the other modes the peer does not vote or count anyway.
     if message.commit > last.index and state.mode is Mode.VOTER:
         rollback.go_back(state)
+    # While a snapshot replaces the log, nothing in that log is newly committed.
     if state.installing is None:
         # This peer may have lost what it had acknowledged, and have an old tail there: only this leader's log counts.
+        # A last entry of this term is this leader's, so the whole log agrees. Otherwise only the compared part does.
         held = last.index if last.term == state.term else role.match
         state.raise_commit(min(message.commit, held))
     _answer(state, sender, role, message.context)

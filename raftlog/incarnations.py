@@ -47,6 +47,7 @@ def refusal(committed: Membership, latest: Membership, sender: Sender, *, reques
     yet, it goes by `first`, the lowest incarnation that its settings allow. A higher incarnation than the expected one is
     always accepted, because the receiver may be behind.
     """
+    # An uncommitted removal does not count, because it may still be truncated.
     if committed.has_removed(sender.id):
         return f"peer {sender.id} is no member of this group"
     agreed = committed.incarnation_of(sender.id)
@@ -55,7 +56,9 @@ def refusal(committed: Membership, latest: Membership, sender: Sender, *, reques
         lowest = first
     elif request and sender.yields:
         lowest = agreed or 0  # rule 2: only a committed replacement counts
-    elif agreed is None and not (added and added.disk):  # a disk is admitted only after its learner is committed
+    elif agreed is None and not (added and added.disk):
+        # The sender's addition may still be truncated, so its incarnation binds nobody. But an admitted disk (`added.disk`)
+        # proves that the addition is committed, even if the receiver has not heard so.
         lowest = 0
     else:
         lowest = latest.incarnation_of(sender.id) or agreed or 0  # rule 1: an uncommitted one counts too

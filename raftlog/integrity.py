@@ -97,6 +97,7 @@ class Comparison:
             # Only a matching hash clears a peer that has diverged before.
             not_cleared = {peer: where for peer, where in self.diverged.items() if peer not in hashes}
             self.diverged = differing | not_cleared
+            # A majority settles an earlier disagreement, but says nothing about a later one.
             if self.undecided is not None and self.undecided <= at:
                 self.undecided = None
         elif count < len(hashes):

@@ -68,18 +68,20 @@ def _check_durability(core: RaftCore, state: CoreState) -> None:
     save = durability.in_flight
     stable = durability.stable
     dirty = durability.dirty
+    # A generation counts the changes of term, vote and mode.
     if durability.durable_generation > durability.generation:
         raise _broken(
             core, f"hard state {durability.durable_generation} is durable, the newest is {durability.generation}"
         )
     if (save is None) != (durability.in_flight_since is None):
         raise _broken(core, f"save {save} has no start time")
-    # `dirty` is last + 1 after a truncation that no entry has followed.
+    # `dirty` is the lowest index that no save covers. It is last + 1 after a truncation that no entry has followed.
     if dirty is not None and not (stable < dirty <= last + 1):
         raise _broken(core, f"dirty {dirty}, stable {stable}, last {last}")
     # The next save begins at `dirty`. The entries between `stable` and there must be in the present one.
     next_save_from = last + 1 if dirty is None else dirty
     if stable + 1 < next_save_from:
+        # A save without `first` has only the hard state.
         is_being_saved = (
             save is not None
             and save.first is not None
@@ -111,10 +113,12 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
         raise _broken(
             core, f"it has the progress of peers {sorted(leader.progress)}, but the others are {state.peers()}"
         )
+    # The last change of the membership is uncommitted, so the log still has the one before it.
     if state.log.membership_since > state.commit:
         _check_change(core, state, leader)
     for peer, progress in leader.progress.items():
         _check_progress(core, peer, progress, last)
+    # Both hold heartbeat rounds with waiting reads: those that a majority has answered, and the others.
     if leader.confirmed or leader.rounds:
         _check_rounds(core, state, leader)
     waiting, most = leader.waiting_reads(), state.config.reads_max
@@ -164,8 +168,10 @@ def _check_progress(core: RaftCore, peer: PeerId, progress: Progress, last: int)
     ends = [item.last for item in progress.inflight]
     if ends != sorted(set(ends)):
         raise _broken(core, f"peer {peer}: appends in flight out of order: {ends}")
+    # A probe is kept apart, in `probe_sent`, and a peer that gets a snapshot gets no appends.
     if progress.send_mode is not SendMode.STREAM:
         raise _broken(core, f"peer {peer}: in flight {ends} in {progress.send_mode.name}")
+    # An acknowledgement must remove the appends that it covers, or they would fill the window.
     if match >= ends[0]:
         raise _broken(core, f"peer {peer}: match {match} but {ends} still in flight")
 
@@ -242,6 +248,7 @@ def check_step(before: Before, core: RaftCore) -> Before:
         raise _broken(core, f"the last look was at peer {before.me}, start {before.boot}")
     if after.term < before.term:
         raise _broken(core, f"the term went back: {before.term} -> {after.term}")
+    # A new term frees the vote, and a whole election may lie between two looks.
     if after.term == before.term:
         if before.vote not in (None, after.vote):
             raise _broken(core, f"the vote changed: {before.vote} -> {after.vote}")
@@ -337,6 +344,7 @@ def check_effects(core: RaftCore, effects: Effects) -> None:
         if not is_pre_vote and message.term > state.term:
             raise _broken(core, f"it sent a message of a future term: {message}")
         match message:
+            # A refusal has None for `match`, and promises nothing.
             case AppendReply(match=int(index)) | HeartbeatReply(match=index):
                 promised = index
             case SnapshotReply(snapshot=(_, at), installed=True):
@@ -384,8 +392,10 @@ class GroupWitness:
         """Check a core after a step: one leader per term, no committed entry changes, and each leader has all
         committed entries. A peer believes that it went back in time only if it did."""
         state = core.state
+        # The core itself has seen the group contradict its history, and this text says how.
         if state.forked:
             raise _broken(core, state.forked)
+        # `_check_went_back` needs the group's latest size, which a peer on an old copy does not know.
         if state.commit > self._voters[0]:
             self._voters = state.commit, len(state.committed_membership.voters)
         if state.times_gone_back:

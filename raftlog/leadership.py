@@ -163,7 +163,9 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
             end = message.entries[-1].id.index
             size = _bytes_of(state, message)
             progress.sent(SentAppend(end, size, now, leader.context, progress.inflight_bytes))
+            # The append or its reply may be lost. If entries are still uncommitted by then, `hedge` asks all peers.
             leader.ask_due = min(leader.ask_due, now + state.config.read_hedge_s)
+    # A hand-over waits until the successor has the whole log.
     if leader.transfer_to is not None:
         _maybe_transfer(state, leader)
 
@@ -708,6 +710,7 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
     membership = state.membership
     known = membership.incarnation_of(peer)
     if known is None or not membership.is_voter(peer):
+        # A member that is no voter is a learner, which gets a new disk through `member_rules.add_learner`.
         advice = "" if known is None else ": it is still being added, so go on with that"
         return f"peer {peer} is not a voter of this group{advice}"
     if peer == state.me:

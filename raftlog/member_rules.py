@@ -68,6 +68,7 @@ def add_learner(
     Without `asked`, or below the level that records it, each disk gets the same incarnation.
     """
     members = state.membership
+    # The rule of this module: the last change and an entry of this term must be committed.
     if not leadership.may_change_membership(state, leader):
         return NOT_NOW
     recorded = members.addition_of(new.id)
@@ -78,6 +79,7 @@ def add_learner(
             return ReplacementRefused(NEEDS_NEWER, later=False)
         after = replace(members, learners=(new,))
     else:
+        # An addition has two steps: the request is recorded, with 0 for `disk`, and then a disk is admitted.
         outcome = _with_disk(members, new, asked) if asked.disk else _with_request(members, new, asked)
         if isinstance(outcome, str):
             return ReplacementRefused(outcome, later=False)

@@ -401,7 +401,8 @@ class Node:
         if not self.is_leader():
             done(NotLeader(self.leader()))
             return
-        # A client's long read must wait for its turn.
+        # A lease allows a read at once. But a client's read that is not `early` may be long, and must wait for its turn. A
+        # node that stops answers no more reads from its state.
         if self.lease_reads and (early or caller is None) and not self._stopping:
             again = partial(self.when_readable, read, done, early=early, caller=caller)
             if caller is not None and (caller.gone or caller.postpone(again)):
@@ -533,7 +534,9 @@ class Node:
         """Give the core its input, and carry out its effects. A turn that another task runs (`at_once`) is not `timed`."""
         self._in_turn = True
         self._has_saved = False
-        if timed or not self._backlog.entries:  # turns that others begin may follow each other closely
+        # Renew the time allowed for applying entries. Turns that others begin may follow each other closely, so they share
+        # one allowance while entries wait.
+        if timed or not self._backlog.entries:
             self._backlog.begin_turn()
         core = self.core
         for _ in range(min(len(self._inbox), self.limits.inbox_slice)):
@@ -567,6 +570,7 @@ class Node:
             while self._backlog.entries and self._apply():
                 self._carry_out_all()  # reads may have waited for these entries
         self._reads.work(long=timed)
+        # The core has given up on a save that hangs (its rule 6).
         if core.state.stalled:
             self.fatal(StorageStalled(f"{StorageStalled.WORDS} {core.state.config.storage_stall_s} s"))
         self._look_at_role()
@@ -683,6 +687,7 @@ class Node:
         submitted = self._submitted[:fitting]
         self._submitted = self._submitted[fitting:]
         self._submitted_bytes = sum(submitted_size(operation) for operation, _ in self._submitted)
+        # A single operation needs no dividing, so the time to weigh it is saved.
         batches = [submitted] if fitting == 1 else [*in_batches(submitted, self.limits, self.rsm.machine.weight)]
         time_ms = self.time_ms()
         proposals = [Proposal(self._entry_data([op for op, _ in batch]), time_ms) for batch in batches]
@@ -698,6 +703,7 @@ class Node:
     def _outcome_of_refusal(self, refusal: ProposalRefusal) -> NotLeader | NotTaken:
         if refusal is ProposalRefusal.NOT_LEADER:
             return NotLeader(self.leader())
+        # Callers act on a `Shortage`. Any other reason is only a text.
         return NotTaken(Shortage.BUSY if refusal is ProposalRefusal.BUSY else refusal.name.lower())
 
     def _carry_out_all(self) -> None:
@@ -713,6 +719,7 @@ class Node:
         # The journal's lines come before the save, which writes them.
         if effects.events:
             self._note(effects.events)
+        # A restarted or recovering peer notes in its journal when it has caught up with its leader.
         if self._journal.is_catching_up:
             self._journal.check_caught_up()
         if effects.send:  # first, or each write to a socket would hand the interpreter to the writer thread

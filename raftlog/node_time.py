@@ -100,13 +100,17 @@ class NodeTime:
         Saves store the time too. A separate transaction would delay them, so there is one only when they have paused.
         """
         node = self._node
+        # log/ is being written. `next_check` stays, so the next turn tries again.
         if node.log.busy_since is not None:
             return
         self.next_check = now + TIME_CHECK_S
         state, rsm = node.core.state, node.rsm
+        # The alarm is read from the state, which must be neither lost nor being replaced.
         state_is_usable = not (state.needs_snapshot or state.no_space) and state.installing is None
         alarm = rsm.machine.alarm(rsm.overlay) if state_is_usable else None
         hooks = hooks_of(rsm.machine)
+        # Only our own machines promise that the alarm's command does nothing before its time. It can then serve as an entry
+        # without effect.
         early_alarm_is_harmless = hooks is not None and hooks._alarm_checks_time
         if alarm is not None and early_alarm_is_harmless and node.is_leader() and self.group_clock.has_jumped():
             # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs

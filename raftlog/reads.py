@@ -186,6 +186,8 @@ class NodeReads:
             asked.clear()  # the state may be behind; the core still has these reads, and they are made after their round
         for _ in range(min(len(asked), SLICE)):
             read = asked.popleft()
+            # A read whose round has ended meanwhile is no longer early. Early results take memory until theirs ends, so
+            # they are limited in number and size. The other reads are made after their round.
             if read.unconfirmed and self._made < EARLY_READS:
                 value = read.read(view)
                 if _is_large(value):

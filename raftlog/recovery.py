@@ -336,6 +336,7 @@ def _repair(log: Engine, applied: Base, alone: bool, save_cut: SaveCut | None) -
         REPAIR.begin.reach()
         notes = [str(finding) for finding in _repair_meta(txn)]
         hard = read_hard(txn)
+        # Only in a file can damage change a key, and so break the order that searches rely on.
         if isinstance(log, _FileEngine) and _has_misplaced_key(log):
             notes += _restore_order(log, txn)
         entries = _read_entries(txn, applied[0])
@@ -345,11 +346,13 @@ def _repair(log: Engine, applied: Base, alone: bool, save_cut: SaveCut | None) -
         base = _choose_base(txn, entries, applied, reached)
         last = _end_of_run(entries, base[0])
         if last.index < reached:  # entries are lost, and the peer may have acknowledged them
+            # A damaged record has its note already. A missing end has none yet.
             if not entries.bad:
                 notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
             _refuse_if_only_voter(entries, base, last, alone, owner_of(txn))
             hard = _owing(hard, entries)
 
+        # Readable entries behind the damage may be the only copies, if this peer is the only voter after all.
         cut = [entry for index, entry in entries.good.items() if index > last.index]
         if cut and save_cut is not None:
             place = save_cut(cut)  # before the commit, so that a crash leaves them in at least one place

@@ -218,6 +218,7 @@ class Rsm:
             waiter = self.waiters.pop(entry.id.index, None)
             ours = waiter if waiter is not None and waiter.term == entry.id.term else None
             if entry.kind is EntryKind.COMMAND:
+                # The state machine's time never runs backwards, whatever time the entry has.
                 self.time_ms = max(self.time_ms, entry.time_ms)
                 # The record of a flush needs the values that commands have replaced.
                 self.overlay.remembers_old = self.record_flush is not None
@@ -232,6 +233,7 @@ class Rsm:
                 self._unrecorded.append(entry)
             if self.on_applied is not None:
                 self.on_applied()
+            # All peers hash at the same indexes, so that they can compare their states.
             if entry.id.index % EVERY == 0 and self.on_state_hash is not None:
                 self.on_state_hash(entry.id, self.state_hash())
             if ours is not None:
@@ -461,6 +463,7 @@ class Maintenance:
         # Entries at or below the base are on the disk only for peers that were behind.
         if self._first <= node.core.state.log.base.index and not self.compacting:
             self._drop_needless()
+        # Background work writes without an entry, so the overlay may hold effects although no entry is pending.
         if not (rsm.pending or rsm.background_due or rsm.overlay.size_bytes):
             self.due = None
             return

@@ -261,8 +261,10 @@ class Sessions:
         """Apply one operation of the entry at `at`, and return the encoded reply."""
         machine, txn = self._machine, self._txn
         client, command = op.client, op.command
+        # An operation without a client, or a command without a scope, needs no session.
         scope = machine.scope(txn, command) if client else None
         # A command that the entry's level does not know gets no session, as in the programs of that level.
+        # Only our own machines have the hook that tells, and at the newest level there is no need to ask.
         if scope is None or (at.level < LEVEL and self._hooks and not self._hooks._knows(txn, command, at.level)):
             self.settle()  # the command may read or change what is in memory
             return machine.apply(txn, command, at, None)
@@ -285,11 +287,13 @@ class Sessions:
                 self._count_long(scope, -_drop_reply(txn, key, seq, counted))
             self._counters[scope] = counted
             self._changed[key] = row
+            # Rule 6. At a lower level all replies stay, because older programs must reach the same state.
             if len(reply) > INLINE_BYTES and at.level >= features.LIMITED_REPLIES:
                 self._limit_long_replies(scope, counted)
             if not machine.settles_late:
                 self.settle()  # the machine's next command may read what is still in memory
             elif len(self._changed) > CHANGED_MAX or self._read_bytes > KEPT_BYTES:
+                # This machine's commands read no sessions, so they are written here only to bound the memory.
                 self._write_sessions()
             return reply
         if isinstance(verdict, SessionRefusal):

@@ -595,6 +595,7 @@ class SnapshotSender:
             is_installed = self._reply is not None and self._reply.installed
             if is_installed or silent_s > limits.snapshot_patience_s:
                 return
+            # The receiver may have room only without its own state. The next chunk tells it if it may delete that.
             space = SnapshotSpace.ENOUGH if self._reply is None else self._reply.space
             asks_to_drop = space is SnapshotSpace.IF_STATE_DROPPED
             may_drop = asks_to_drop and node.core.may_drop_state(peer, reader.at.index, node.clock())
@@ -602,6 +603,7 @@ class SnapshotSender:
                 # Without a pause, the core would ask for the next transfer as soon as it hears the peer.
                 self._waits[peer] = now + limits.snapshot_patience_s
                 return
+            # A receiver asks for the first chunk again after a restart, for example.
             has_lost_its_chunks = number > 0 and self._reply is not None and self._reply.wanted == 0
             if has_lost_its_chunks:
                 return  # the transfer begins again, with a newer read transaction

@@ -249,6 +249,7 @@ def read_hard(txn: ReadTxn) -> HardState:
     return replace(
         newest,
         commit=max(hard.commit for hard in copies),
+        # `min` prefers VOTER to FORMING: a peer forms first, so the voter's copy is the newer one.
         mode=Mode.RECOVERING if recovering else min(hard.mode for hard in copies),
         recover_to=ZERO if any(map(went_back, copies)) else max(hard.recover_to for hard in copies),
         highest=max(hard.highest for hard in copies),

@@ -223,6 +223,7 @@ class Overlay:
             layer = self._active[table]
         except KeyError:
             raise self._no_table(table) from None
+        # This is the layer's own value, so it must not get into `layer.old` below.
         if key in layer.writes:
             return layer.writes[key]
         seen = self._seen[table]
@@ -232,6 +233,7 @@ class Overlay:
             payload = seen[key]
         else:
             payload = self._base.get(table, key)
+            # The cache saves the next read its lookup and checksum. The two limits bound its memory.
             if payload is not None and len(payload) <= SEEN_BYTES_MAX and len(seen) < SEEN_MAX:
                 seen[key] = payload  # it cannot change while this read transaction lasts
         # A write may follow this read. The undo log then finds here what it has replaced.

@@ -90,6 +90,7 @@ def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     advice = f"its disk has {disk_left >> 20} MiB left; free at least {_mib_rounded_up(wanted)} MiB there"
     if missing_bytes:
         return f"out of space, not even deletes are accepted: {advice}"
+    # If no database wants more of the disk, the alarm can only come from a map.
     map_is_the_limit = map_left < disk_left or not wanted
     if map_is_the_limit:
         advice = f"its map has {map_left >> 20} MiB left; delete keys, or raise {SETTING}, and start it again"
@@ -107,6 +108,7 @@ def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> s
     # Otherwise the file must shrink. So much of the keys may stay that their copy fits, and enough is given back.
     may_stay = min(disk_left // 2, live + keys.freed_bytes - wanted - SHRINK_BYTES)
     has_room_to_delete = disk_left >= min(live + COPY_SPARE_BYTES, DISK_RESERVE_BYTES // 2)
+    # At 0, deleting all keys would not be enough. At `live`, no key stands in the way of shrinking.
     if 0 < may_stay < live and has_room_to_delete:
         return f", or delete {_mib_rounded_up(live - may_stay)} of its {_mib_rounded_up(live)} MiB of keys"
     return ""

@@ -60,6 +60,7 @@ class Admission:
             # The operator gets in even if programs use the same token, by a share of the room that is kept for peers.
             places += (limits.connections_max - places) // 4
         elif hello.token:
+            # One token must not take all places. Callers without a token cannot be told apart, and have no such limit.
             same_token = [client for client in clients if client.token == hello.token]
             most = limits.clients_of_token_max
             if len(same_token) >= most:

@@ -423,8 +423,10 @@ class _Connection:
                 self._out_bytes += size
                 call = self.calls[number]
                 call.out_bytes = size
-                if not call.firm:  # the time in the queue does not count against the server
+                # The time in the queue does not count against the server, unless the caller wants a `firm` deadline.
+                if not call.firm:
                     call.deadline = max(call.deadline, now + call.timeout_s + self.unseen_s())
+        # A reply is due now, so start watching for the silence of a dead connection.
         if taken:
             self.silence.asked.set()
         if len(taken) == len(self.unsent):
@@ -484,6 +486,7 @@ class _Connection:
             elif unsent:  # it waits for room in the window, which each reply makes
                 until = self._heard + call.timeout_s
             else:
+                # It was sent. A server that is still at work, or a long frame on its way, is no reason to give up.
                 until = self._busy + max(call.timeout_s, MOVING_S)
             if until > now and not call.firm:
                 call.deadline = until
@@ -497,6 +500,7 @@ class _Connection:
                 call.end(None, StillOut(text, partial(self._wait, self, number, call)))
                 continue
             self.drop(number)
+            # `sent` tells the caller whether the request may have taken effect.
             call.end(None, Unresolved(text) if self.is_resolving else CallFailed(text, sent=not unsent))
         return min((call.deadline for call in self.calls.values()), default=float("inf"))
 
@@ -727,6 +731,7 @@ class TcpRpcClient:
                 connection.limits = welcome.limits
                 connection.has_signs = welcome.signs
                 cluster = welcome.cluster
+                # A client that was given no cluster id keeps to that of its first server.
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"
                 connection.local_address = stream.socket.getsockname()
@@ -755,6 +760,8 @@ class TcpRpcClient:
     async def _resolve_for(self, connection: _Connection, host: str) -> Sequence[str]:
         """Look up the host's IP addresses. If that raises, `connection.is_resolving` stays set."""
         connection.is_resolving = True
+        # A call without a gid is about this very peer, so no other can answer it. It waits for the lookup, but only once: a
+        # name that has failed must not delay every question.
         connection.waits_for_dns = connection.gid is None and not self._resolver.has_failed(host)
         ips = await self._resolver.resolve(host)
         connection.is_resolving = False
@@ -765,6 +772,7 @@ class TcpRpcClient:
     def _count_if_lost(self, ended: _Connection) -> None:
         """Count the peer in `peers_lost`, unless another connection to it is open."""
         is_failed_dial_of_controller = ended.gid == 0 and ended.stream is None  # clients repeat these again and again
+        # The count tells a router that a peer of its groups may restart. A connection without a gid calls no group.
         if ended.gid is None or is_failed_dial_of_controller:
             return
         to_same_peer = (other for other in self._all() if (other.address, other.gid) == (ended.address, ended.gid))

@@ -129,10 +129,12 @@ async def dial(
         try:
             return await dial(address, hello, replace(token, second=b""), ips)
         except HandshakeRefused as refused:
+            # Only DENIED is about the secret. Any other refusal would come again.
             if refused.answer is not Answer.DENIED:
                 raise
         token = replace(token, secret=token.second, second=b"")
     with trio.move_on_after(CONNECT_S):
+        # A test may have cut or slowed this link, and a handshake needs both directions.
         await cross_link(address)
         await cross_link(address, inbound=True)
         raw = await connect_to_any(ips or address[:1], address[1])

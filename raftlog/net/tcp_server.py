@@ -364,8 +364,10 @@ class TcpServer:
         accepts_any_cluster = not is_peer and not hello.cluster  # a client may learn the id from its first server
         if hello.cluster != self._cluster and not accepts_any_cluster:
             return Answer.WRONG_SERVER, f"this is cluster {self._cluster.hex()}, not {hello.cluster.hex()}"
+        # A client that asks only about the server itself names no group.
         if hello.gid is not None and hello.gid != self._gid:
             return Answer.WRONG_SERVER, f"this is a server of group {self._gid}, not of group {hello.gid}"
+        # Raft's messages are for one member, whereas a client may call any peer of the group.
         if is_peer and hello.to != self._me:
             return Answer.WRONG_SERVER, f"this is peer {self._me} of group {self._gid}, not peer {hello.to}"
         reason = self._reason_against_member(hello) if is_peer else self._reason_against_client(hello, role)
@@ -397,6 +399,7 @@ class TcpServer:
         arrivals = Arrivals()
         next_sign_at = -math.inf
         in_a_frame = False
+        # The rest of a long frame may be read in one piece.
         while data := await receive(stream, deframer.missing if in_a_frame else 0):
             try:
                 batch = [
@@ -423,6 +426,8 @@ class TcpServer:
             in_a_frame = deframer.in_a_frame
             if in_a_frame:  # heartbeats wait behind a long message, so its bytes must show that the sender lives
                 self.on_moving(hello.sender)
+            # A sender that has asked for signs gets ALIVE regularly, and MOVING while a frame takes long to arrive. So it
+            # does not take a slow connection for a dead one.
             is_slow = arrivals.are_slow(now, in_a_frame)
             if hello.signs and (is_slow or now >= next_sign_at):
                 next_sign_at = now + SIGN_S
@@ -497,6 +502,7 @@ class TcpServer:
         batches = self._decoded(client, deframer, data, serves_others)
         while True:
             if serves_others:
+                # While it waits for its token's turn, it gets signs of life, so that its calls do not time out.
                 client.queued = True
                 await client.share.wait(lambda: trio.current_time() < self._others_until)
                 client.queued = False
@@ -507,6 +513,8 @@ class TcpServer:
             try:
                 batch, more = next(batches)
             except Exception as error:  # tidy: it is not known which requests are lost, so the connection ends
+                # Bad bytes are the client's fault. Anything else is our bug, which ends the server unless `on_bug` takes
+                # it.
                 if isinstance(error, CodecError):
                     client.cut(str(error))
                 elif self.on_bug is not None:

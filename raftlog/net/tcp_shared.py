@@ -328,6 +328,7 @@ class SharedRpcClient(TcpRpcClient):
         by_preference = (*wires[LENT_MAX:], *(wire for wire in wires if wire.is_held_by(self)), *reversed(wires))
         taken = None
         for wire in by_preference:
+            # A holder in any thread sets `why`, and the loop sets `closed`. Either may notice the end first.
             has_ended = wire.why or wire.connection.closed
             if not has_ended and wire.take(self):
                 taken = wire
@@ -335,6 +336,7 @@ class SharedRpcClient(TcpRpcClient):
         # If a caller has found no free connection, dial one for its next call.
         needs_another = taken is None or (peer in self._missed and len(wires) <= LENT_MAX)
         self._missed.discard(peer)
+        # One dial at a time. Calls can queue at a connection that has no stream yet.
         is_dialling = newest is not None and not newest.closed and newest.stream is None
         if newest is None or (needs_another and not is_dialling):
             newest = self._dial(address, gid)
