@@ -10,8 +10,8 @@ import pytest
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
 from shardkv.tools.inspect.ask.gather import survey
-from shardkv.tools.inspect.judge.cross_check import Group
 from shardkv.tools.inspect.judge.findings import Finding
+from shardkv.tools.inspect.judge.group import Group
 from shardkv.tools.inspect.judge.peer_check import notes
 from shardkv.tools.inspect.judge.verdict import judge
 from tests.support.disks import LOG, own_log, start, write

@@ -20,7 +20,8 @@ from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.ask.gather import survey
 from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.judge.cross_check import Group, cross_check
+from shardkv.tools.inspect.judge.cross_check import cross_check
+from shardkv.tools.inspect.judge.group import Group
 from shardkv.tools.inspect.judge.verdict import judge
 from tests.support.disks import LOG, faults, own_log, set_hard, start, write
 from tests.tools.inspect.helpers import browser_data, run

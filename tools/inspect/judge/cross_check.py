@@ -28,8 +28,6 @@ from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.group import Group, Log
 from shardkv.tools.inspect.rules import contradiction
 
-__all__ = ["Group", "Log", "contradict", "cross_check", "fork_between", "lacks_what_it_had", "revise_rollback_advice"]
-
 
 def cross_check(group: Group) -> Iterator[Finding]:
     """Yield the faults of a group, with at most one fork."""

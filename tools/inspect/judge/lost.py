@@ -37,8 +37,9 @@ from shardkv.tools.inspect.ask.scope import Scope, scope_of
 from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.continuity import Outlined, ran_through, shards_in, suspect_shards
-from shardkv.tools.inspect.judge.cross_check import Group, Log, contradict, cross_check
+from shardkv.tools.inspect.judge.cross_check import contradict, cross_check
 from shardkv.tools.inspect.judge.findings import listed
+from shardkv.tools.inspect.judge.group import Group, Log
 from shardkv.tools.inspect.judge.lineage import UNSURE, Branch, Line, Origin, Since, has_expired, has_jumped
 from shardkv.tools.inspect.judge.member_check import sort_out
 from shardkv.tools.inspect.judge.peer_check import own_log, relapses
