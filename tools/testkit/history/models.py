@@ -80,7 +80,7 @@ class RegisterModel(Model):
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`. Settle the unknown writes by whether somebody has seen their values."""
         writers, first_seen = self._uses_of_values(ops)
-        any_refused = any(op.result == "refused" for op in ops)
+        any_refused = any(op.result == "refused" or (op.op == "cas" and op.answer is False) for op in ops)
         known: list[Known] = []
         rest: list[Op] = []
         for op in ops:
@@ -111,7 +111,7 @@ class RegisterModel(Model):
             elif op.op == "cas":
                 writers[op.value[1]] += 1
                 expected = op.value[0]
-                seen_at = op.end if op.result == "ok" else FOREVER
+                seen_at = op.end if op.result == "ok" and op.answer is not False else FOREVER
                 first_seen[expected] = min(first_seen.get(expected, FOREVER), seen_at)
             elif op.result == "ok" and op.answer is not NOT_TOLD:
                 first_seen[op.answer] = min(first_seen.get(op.answer, FOREVER), op.end)

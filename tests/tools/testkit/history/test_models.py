@@ -156,6 +156,13 @@ def test_a_dequeue_without_an_answer_or_a_reply_takes_a_value(taken: dict[str, A
     assert judge(ops, QueueModel()).verdict == "ok"
 
 
+@pytest.mark.parametrize("refusal", [{"result": "refused"}, {"answer": False}])
+@pytest.mark.parametrize("expected", [0, 1])
+def test_a_refused_cas_may_or_may_not_have_met_an_unknown_write(refusal: dict[str, Any], expected: int) -> None:
+    ops = in_turn(("write", {"value": 1, "result": "maybe"}), ("cas", {"value": (expected, 2), **refusal}))
+    assert judge(ops, RegisterModel(0)).verdict == "ok"
+
+
 def test_a_dequeue_without_an_answer_is_not_blamed_for_another_mistake() -> None:
     ops = in_turn(
         ("dequeue", {"answer": 9}),
