@@ -35,7 +35,7 @@ def compare(history):
     assert all((event.peer, event.boot) in known for event in found if event.boot), "a run is invented"
     assert not [event for event in found if event.kind in ("clock", "journal", "error")]
     check_configurations(history, found)
-    check_order(found)
+    check_order(history, found)
     check_chart(history, page(traces, timeline.events(traces, old), [], old=old).blocks[0])
 
 
@@ -81,14 +81,16 @@ def check_configurations(history, found):
             assert history.changes[num][0] - SLACK_MS <= time_ms <= history.changes[num][1] + SLACK_MS
 
 
-def check_order(found):
+def check_order(history, found):
+    first_disks = {run.peer: run.disk for run in reversed(history.runs.values())}
+
     def causes(one, other):
         if one.boot and other.boot and one.peer == other.peer:
             within = one.kind == "start" or other.kind in ("crash", "stop")
             if one.boot < other.boot or (one.boot == other.boot and within):
                 return True
-        if (one.kind, one.boot) == ("start", 1) and other.text.startswith(f"{one.peer} becomes a voter"):
-            return not any(event.peer == f"{one.peer}.replaced" for event in found)
+        if (one.kind, one.boot) == ("start", 1) and " becomes a voter" in other.text:
+            return one.peer == first_disks[other.text.split()[0]]  # a disk that replaces it starts later
         if one.kind == "leader" and one.term == other.term:
             is_its_crash = (other.kind, other.peer) == ("crash", one.peer)
             return is_its_crash or other.kind in ("follow", "truncation", "caught-up", "config", "in-force", "members")
