@@ -101,6 +101,7 @@ class ClusterLog:
         """Add to the options what a peer cannot know alone: the number of shards, and the names of tokens."""
         controllers = [place for place, head in self._heads.items() if head.gid == 0]
         any_head = next(iter(self._heads.values()))
+        # Only a shard group's state stores the number. If none tells it, settings or directories beside a place may.
         counts = (head.shard_count for head in self._heads.values() if head.gid)
         shards = wanted["shards"] or next(filter(None, counts), None) or AtHand(max(self._heads)).shards
         names = token_names_of(controllers, any_head.cluster)
@@ -179,13 +180,16 @@ def _compared(gid: int, logs: Mapping[str, Path], problems: dict[Path, Unreadabl
     """Compare the replicas of a group, and decode them only if their checksums differ. Add damage to `problems`."""
     if skimmed := agreeing_logs(logs):
         history = GroupHistory.traced(gid, skimmed, compared=True)
+        # Pasts that differ are decoded, which replaces those traces. Their digests cannot be compared with a skim's, so
+        # then all logs are decoded.
         pasts_were_decoded = any(history.traces[name] is not trace for name, trace in skimmed.items())
-        if not pasts_were_decoded:  # otherwise it may have digests of both kinds
+        if not pasts_were_decoded:
             return history
     traces: dict[str, PeerTrace] = {}
     for name, place in logs.items():
         try:
             traces[name] = read_trace(place, compared="log")
+            # Gaps are damaged entries. They are reported, but the rest of that log is still listed.
             if gaps := traces[name].gaps:
                 problems[place] = Unreadable(place, gaps[0]["text"])
         except Unreadable as error:
@@ -213,6 +217,7 @@ def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
 
 def _weight(row: Row) -> int:
     """Return how much an entry counts for `tail`: in the form page, once for each key."""
+    # The reader counts its tail in the same way, so that large batches cannot overfill the page.
     return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
 
 

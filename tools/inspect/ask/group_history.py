@@ -144,6 +144,7 @@ class GroupHistory:
 
     def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
         sums = zip_longest(*(self._sums(name, tuple(edges)) for name in names))
+        # A peer that lacks some entries of a range gives None for it, which is no disagreement.
         return any(len({*some} - {None}) > 1 for some in sums)
 
     @property
@@ -299,6 +300,7 @@ class GroupHistory:
 
         A tail that was never committed is forked, but does not make the group's own log so.
         """
+        # Pasts whose checksums differ are decoded, and their runs have real terms. So no rival of a KEPT run is known.
         if run.term == KEPT:
             return {"fate": "yes", "forked": False}
         holders = set(run.names)
@@ -331,6 +333,7 @@ class GroupHistory:
         """Return whether a side of a fork is committed. A compacted side was, though no log proves it any more."""
         compacted = [one for one in sides if any(one.first <= self.traces[name].base for name in one.names)]
         fate = "yes" if side in compacted else self.commitment().of((side.term, side.first))
+        # Only one entry can be committed at an index, so the rival of a compacted side has lost.
         return "no" if compacted and fate == "unknown" else fate
 
 

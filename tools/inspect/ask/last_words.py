@@ -155,12 +155,14 @@ def _older(start: Row, boot: int, term: int) -> str:
     now, found = _number(start, "boot"), _number(start, "term")
     if start.get("mode") != "voter" or now <= 1:
         return ""
+    # Each start raises the number on the disk, and a stored term never falls.
     if now <= boot:
         return f"it made its start number {now} after its start number {boot}"
     return f"it started in term {found} after it had been in term {term}" if found < term else ""
 
 
 def _event(line: str) -> Row | None:
+    # The file also has plain text. `json` raises RecursionError for deeply nested brackets.
     with suppress(ValueError, RecursionError):
         found = json.loads(line)
         if isinstance(found, dict) and "event" in found:

@@ -233,6 +233,7 @@ class _Directories:
 
     def _mass_write_notes(self, at_ms: int) -> Iterator[str]:
         histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}
+        # An owner that was not read gets None: a write may have begun earlier there, so none counts as `whole`.
         groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
         knows_all_groups = bool(self._controllers.owners)
         for write in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys):
@@ -315,6 +316,7 @@ class _Directories:
         )
 
     def _token_notes(self, header: Header) -> Iterator[str]:
+        # `shard_count` is None if controllers were given, but none could tell a configuration.
         if self._group_0 is None or not self._controllers.shard_count:
             yield "no controller was read, so the backup has no access tokens"
         elif header.tokens and not self._group_0.sees_every_commit:

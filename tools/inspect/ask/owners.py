@@ -70,6 +70,7 @@ def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int
     holder = groups[copy.gid]
     # Its disks may lack a move, unless they have a commit after the time (`passed`), or half of its voters were read.
     holder_may_lag = holder.found and not holder.found.passed and not holder.sees_every_commit
+    # Without an owner from the controllers, only the other groups can reveal a move.
     if owner is None or holder_may_lag:
         for gid, group in groups.items():
             knows_later_change = any(disk.nums.get(copy.shard, 0) > copy.num for disk in group.disks.values())
@@ -83,8 +84,11 @@ def _handed_over(deleted: ShardAt, source: GroupDisks, target: GroupDisks) -> Sh
 
     A frozen shard cannot change, so either end of the move has its rows.
     """
+    # Cancelled changes raise a deleted record's number, so the move may be any change since the shard arrived.
     shard, nums = deleted.shard, range(deleted.arrived + 1, deleted.num + 1)
+    # A step in the log may have been refused. The state after it shows whether it took effect.
     installed = (one for one in target.after_each("install", shard, nums) if one.state == State.SERVING)
+    # An earlier freeze may have been cancelled, and the shard written again.
     frozen = (one for one in source.after_each("freeze", shard, nums[-1:]) if one.state == State.FROZEN)
     for copy in chain(installed, frozen):
         return copy

@@ -90,6 +90,7 @@ def _complete_operations(operations: list[Row], peer: AtHand, name: str) -> None
     for row in operations:
         fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
         row |= {"peer": name, "committed": fate == "yes", "fate": fate}
+        # The peer shows only the id of a token that is not in its own list, such as a revoked one.
         if (token := row.get("token")) and row["by"] == token_words(token) and token in peer.token_names:
             row["by"] = token_words(token, peer.token_names[token])
 

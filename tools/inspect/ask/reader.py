@@ -92,6 +92,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
         answer_pipe.close()  # first, or a process with more to write would never end
         with complaint_pipe, exit_status:
             complaints = complaint_pipe.read().strip().splitlines()
+            # There is nothing to read if the fork server itself has ended.
             code = int(exit_status.read() or FAILED)
         if folder:
             shutil.rmtree(folder, ignore_errors=True)

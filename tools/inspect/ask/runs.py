@@ -223,6 +223,7 @@ def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[
     """Yield the peers in the order in which to read them, each with the last index that counts in its log."""
     shapes = group.shapes
     held = {name: Holdings(shape.last.index, shape.last.term) for name, shape in shapes.items()}
+    # How far back a peer reaches only decides the order, so a single one is not asked.
     for name, shape in shapes.items() if whole_past and len(shapes) > 1 else ():
         first = maybe("kept", group.places[name]).get("first", shape.first.index + 1)
         held[name] = held[name]._replace(first=first)
@@ -272,6 +273,7 @@ def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
             elected_ms = one.time_ms
             continue
         run = latest.get(series := (one.kind, one.client, one.by))
+        # An election since the load's last batch may have held up its client, so the longer pause applies then.
         is_hasty = run and one.kind == "load" and elected_ms <= run.last_ms
         if run is None or one.time_ms - run.last_ms > (LOAD_PAUSE_MS if is_hasty else PAUSE_MS):
             run = WriteRun(

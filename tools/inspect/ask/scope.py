@@ -268,6 +268,7 @@ def _children(path: Path) -> list[Path]:
 
 
 def _is_peer(path: Path) -> bool:
+    # With the marker, log/ and state/ may be gone: the next start puts a rescued copy of them back.
     return is_folder(path / "log") or is_folder(path / "state") or os.access(path / RESCUE_MARKER_FILE, os.F_OK)
 
 

@@ -111,6 +111,7 @@ def _operations(row: Row) -> Iterator[list[object]]:
 
     The outcome is null if it is not known.
     """
+    # An entry without operations, such as a change of members, still needs a row in the list.
     if not row.get("operations"):
         yield [row["text"], "", "", None, "", [], None]
     for one in row.get("operations", ()):

@@ -146,6 +146,7 @@ def _append(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostE
     if at is None:
         return False
     end = next((i for i in range(at + 1, len(nodes)) if nodes[i].kind in ENDS_LEADERSHIP), len(nodes))
+    # "holds" describes the log as it is now, so it stays last even if the journal shows no end of the leadership.
     end = next((i for i in range(at + 1, end) if nodes[i].kind == "holds"), end)
     nodes.insert(end, node)
     return True

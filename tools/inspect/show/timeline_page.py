@@ -234,6 +234,7 @@ def _peers(
         # A configuration names the peers as of the group's join, so it counts only if no log names any.
         members = _members(group) or {name: True for its_gid, name in sorted(configured) if its_gid == gid}
         for trace in group:
+            # Nothing shows that a peer was removed if no membership names it.
             is_member = members.get(peer_name(gid, trace.head.peer), True)
             # The old disk of a removed peer already says so in its name.
             name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"

@@ -94,7 +94,9 @@ def cells(peer: SeenPeer, verdict: Verdict) -> tuple[str, ...]:
 def title(found: Finding, verdict: Verdict) -> str:
     """Return the finding with its place."""
     names = {peer.place: peer.name for peer in verdict.peers}
+    # A missing directory may not be among the peers, but its name is the peer's.
     place = names.get(found.place) or (Path(found.place).name if found.kind == "missing" else found.place)
+    # TOGETHER is the place of a finding about no single peer or group.
     return found.text if found.text.startswith(found.place) or found.place == TOGETHER else f"{place}: {found.text}"
 
 

@@ -280,6 +280,7 @@ def _some(txn: WriteTxn, source: Iterator[Record]) -> tuple[int, bool]:
         rows += 1
         if (table, key) == ("meta", KEY):
             continue
+        # "meta" already has the new stamp, and keys that sort before it cannot be appended.
         txn.put(table, key, payload, append=table != "meta")
         size += len(key) + len(payload)
         if rows >= BATCH_ROWS or size >= BATCH_BYTES:
@@ -343,6 +344,7 @@ def import_peer(
         kinds = groupby(reader.records(), key=itemgetter(0))
         count = 0
         expected: list[list[str]] = []
+        # `verify_peer` refuses the format of the first release, which also had other tables.
         with new_directory(directory, check=not old, admit=admit) as made:
             for stamp in reader.stamps:
                 tables = tables_of(stamp, with_log=with_log)
@@ -379,6 +381,7 @@ def _is_old_export(file: Path) -> bool:
     with _opened(file) as stream:
         reader = ExportReader(stream, str(file))
         stamp = reader.stamps[-1]
+        # The first release wrote no higher version. A low one proves nothing: later releases write it too.
         if stamp.version > STAMP_MAX:
             return False
         for _, table, _, payload in reader.records():
@@ -474,7 +477,9 @@ def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
         raise CannotOpen(str(error)) from error
     if manifest is None and stamp.gid:
         raise CannotOpen(f"{folder} has no cluster.toml yet: import the controllers (server-0-0 and on) first")
+    # `published`: the imported controllers bring their configuration, so `shardkv up` must not make a first one.
     manifest = manifest or Manifest(new_cluster_id(), published=True)
+    # The peer would join its old cluster, and not a new one.
     if manifest.cluster == stamp.cluster:
         raise CannotOpen(
             f"{file} is from the cluster in {folder}: import it into another folder, or give --same-cluster"
@@ -511,6 +516,8 @@ def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifes
             f"{file} does not fit the exports in {made.parent}: {fit.why}. They are from different moments: "
             "export a stopped cluster, or use `shardkv backup`"
         )
+    # The first `up` computes the floor from this change number. So it must not fall below that of an earlier import, as it
+    # would if `fit` knows none.
     num = max(fit.num, manifest.origin.number if manifest.origin.kind == "import" else 0)
     return replace(
         manifest, source=str(Origin("import", stamp.cluster.hex(), num)), shards=fit.shards or manifest.shards

@@ -98,6 +98,7 @@ def _old_groups(changes: Changes, stage: Stage, happened: Groups, has: Groups) -
     for gid, steps in required_steps(changes, stage.current, happened).items():
         for shard, step in steps.items() if gid in has else ():
             record, (num, gains, other) = has[gid].get(shard, Shard("absent", 0, 0)), step
+            # A group can miss giving up a shard only if it had it: it still serves it, or `other` has got it from there.
             if step.is_missed((record.num, True), record.state == "serving" or bool(other)):
                 done = f"gave it shard {shard}" if gains else f"took shard {shard} from it"
                 got = f"group {other} has got shard {shard} in change {num}, and group {gid} is from before that"
@@ -108,6 +109,7 @@ def _old_controllers(changes: Changes, stage: Stage, happened: Groups) -> Iterat
     owners = {shard: new for _, shard, _, new in changes}
     for gid, held in happened.items():
         for shard, record in held.items():
+            # A group learns of a change only after it is posted, and deletes a shard only after the change is in force.
             if record.num > max(stage.posted, stage.current):
                 yield f"the controllers are from before change {record.num}, which group {gid} knows"
             elif record.num > stage.current and gid == owners.get(shard) and record.state not in ("serving", "frozen"):

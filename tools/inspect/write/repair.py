@@ -176,6 +176,7 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
         with closing(LmdbEngine.open_readonly(copy, ("meta",))) as probe, probe.read() as txn:
             return read_stamp(txn, str(path))
     except TooNew as newer:
+        # A newer format is no damage, and must not be repaired away. The user does not know the copy's path.
         raise TooNew(str(newer).replace(str(copy), str(path))) from newer
     except BAD:
         return None
@@ -193,6 +194,7 @@ def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str,
         copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=".repair-", dir=beside)))
         shutil.copyfile(path / DATA_FILE, copies[kind] / DATA_FILE)
         shape = read_file_sizes(path)
+        # LMDB maps the file, so reading beyond the end of a truncated one would kill the process with SIGBUS.
         os.truncate(copies[kind] / DATA_FILE, max(shape.size_bytes, shape.needed_bytes))
         if (stamp := _stamp_of(copies[kind], path)) is not None:
             stamps[kind] = stamp
@@ -201,6 +203,7 @@ def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str,
     known = next(iter(stamps.values()))
     for kind, path in copies.items():
         stamp = stamps.get(kind, replace(known, kind=kind))
+        # Each half raises its format version by itself, so those of one peer may differ.
         if replace(stamp, kind="", version=0) != replace(known, kind="", version=0):
             raise CannotOpen("log/ and state/ belong to two peers: copy the right half first")
         stamps[kind] = stamp
@@ -213,6 +216,7 @@ def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str,
                 raise CannotOpen(
                     f"log/ is unreadable, and with it the vote: use `shardkv peer replace` ({error})"
                 ) from error
+            # A state can be filled again. An empty one stands in, so that the survey can go on.
             bad["meta"] = [f"state/ cannot be opened: {error}"]
             LmdbEngine.create(path / "empty", tables, stamp, fill_state)
             engines[kind] = LmdbEngine.open_readonly(path / "empty", tables)
@@ -408,6 +412,7 @@ def _make(halves: dict[str, Half], survey: Survey, plan: RepairPlan, new: Path, 
         rows: Iterator[Record] = _kept_state(state) if plan.state else iter(())
         make_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else fill_state)
         findings = verify_peer(made).findings
+        # NO_STATE is an empty state beside a compacted log. "drop-state" intends that: the group sends a snapshot.
         if findings and not (plan.way == "drop-state" and findings == [NO_STATE]):
             raise CannotOpen(f"the result would be damaged: {findings[0]}")
         with inheriting_owner(made / SUMMARY_FILE):
@@ -425,11 +430,14 @@ def _kept_log(half: Half, first: int, last: int) -> Iterator[Record]:
 def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -> None:
     hard = plan.hard
     if plan.way not in SAFE:
+        # A start takes a log that ends before `log_end` for a loss, so that must follow the cut. `highest` bounds what the
+        # peer may have acknowledged, so it never falls.
         last = txn.last("entries")
         ends = plan.base[0] if last is None else unpack_entry(loads_stored(last[1])).id
         hard = replace(hard, log_end=ends, highest=max(hard.highest, hard.recover_to, ends))
     write_hard(txn, hard)
     write_base(txn, *plan.base)
+    # If the number of starts cannot be read, the journal still has it in its lines.
     boot = survey.boot or max((record.boot for record in read_journal(txn)), default=0)
     txn.put("meta", b"boot", dumps(boot))
     write_clock(txn, survey.clock, boot)
