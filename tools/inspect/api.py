@@ -172,6 +172,7 @@ class Peer:
             is_controller = _is_controller(head)
             options = AtHand(self.directory).options(None, through_log=has_log)
             # A controller is read whole: the records of its configurations are needed whatever the prefix.
+            # The limit means all rows. The reader takes one more to see if any is left, and `islice` allows `sys.maxsize`.
             options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
             if index is None:
                 # This needs only the stored state and the committed entries after it, so it also works without a log.
@@ -190,6 +191,7 @@ class Peer:
 
 def _is_controller(head: PeerSummary) -> bool:
     """Return whether the peer is a controller. A folder is in group 0 too, but in no cluster."""
+    # The id of a folder's cluster is all zeros.
     return bool(head.gid == 0 and head.cluster.strip("0"))
 
 
@@ -218,6 +220,7 @@ def _configurations(records: Mapping[bytes, tuple[bytes, int]]) -> tuple[ShardCo
     current, change = records.get(CURRENT.encode()), records.get(NEXT.encode())
     config = None if current is None else unpack_config(current[0])
     goal = None if change is None else unpack_change(change[0]).config
+    # The record `next` stays after its change has come into force.
     return config, goal if goal is not None and (config is None or goal.num > config.num) else None
 
 

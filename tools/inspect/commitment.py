@@ -144,6 +144,7 @@ def _counted_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
     counted = {}
     for log in sorted(logs, key=lambda log: (log.term, log.last)):  # of two copies of a disk, the later one counts
         is_current_voter = log.peer in incarnations and log.incarnation >= incarnations[log.peer]
+        # A recovering or forming peer does not vote, so its copy of an entry cannot stop the election of a rival.
         if log.counts and is_current_voter:
             counted[log.peer] = log
     return counted

@@ -108,7 +108,9 @@ def _paths(directory: Path) -> dict[str, Path]:
 def _must_be_there(path: Path) -> None:
     file = path / DATA_FILE
     if not path.is_dir():
+        # The verdict must tell a peer that has lost its log from a kvsrv, which never had one.
         raise (LogMissing if path.name == "log" else NotThere)(f"{path.parent}: {path.name}/ is missing")
+    # In a directory that this user may not enter, the file may well exist.
     if os.access(path, os.X_OK) and not file.is_file():
         raise NotThere(f"{path} is empty: {DATA_FILE} is missing")
     if not os.access(file, os.R_OK):
@@ -300,9 +302,11 @@ def _own_tables(path: Path) -> tuple[str, ...]:
 
     Each table exists in two slots. Damage to a name would break such a pair, so it does not pass for another machine.
     """
+    # There is a set of names for each of the last two commits, as far as they can be read.
     names = max(table_names(path), key=len, default=set())
     tables = {name.removesuffix("@0") for name in names if name.endswith("@0")}
     is_whole = bool(tables) and names == set(state_tables(sorted(tables)))
+    # Both of our machines have the tables of `KvMachine`. A group's only adds some.
     return tuple(sorted(names)) if is_whole and not tables.issuperset(KvMachine().tables) else ()
 
 
@@ -385,7 +389,9 @@ def _because(cause: str) -> Iterator[None]:
     try:
         yield
     except StoreError as error:
+        # These two mean that there is nothing to read. They are no damage, and have another exit code.
         if cause and not isinstance(error, NotThere | FormatMismatch):
+            # These two say which record is lost, so their text is kept.
             lost = f"{error}. " if isinstance(error, CorruptLog | CorruptRecord) else ""
             raise DamagedFile(lost + cause) from error
         raise
@@ -405,9 +411,11 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
     try:
         check_structure(path)
     except DamagedFile as error:
+        # Filling up helps only if the damage is a missing end.
         if not cut or not 0 < shape.needed_bytes - shape.size_bytes <= FILLED_BYTES_MAX:
             raise
         lack = str(error)
+    # A short file may also pass the check: a crash can leave one that lacks only unused pages.
     if shape.size_bytes >= shape.needed_bytes:
         return path, ""
     whole = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-")))
@@ -422,6 +430,7 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
 
 def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
     """Return the stamp and the engine of the environment at `path`, read from `source`."""
+    # `_source` has checked the file, and may have accepted damage. With `lock` the peer runs, so its file may grow.
     open_tables = partial(LmdbEngine.open_readonly, source, lock=lock, check=False, growing=lock)
     try:
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:
@@ -429,6 +438,7 @@ def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log:
         tables = LOG_TABLES if path.name == "log" else _own_tables(source) or tables_of(stamp, with_log=with_log)
         return stamp, stack.enter_context(closing(open_tables(tables)))
     except CannotOpen as error:
+        # The user knows the peer's path, and not that of a temporary copy.
         raise type(error)(str(error).replace(str(source), str(path))) from error
 
 

@@ -121,6 +121,7 @@ class LogTail:
             try:
                 payload = txn.get("entries", index_key(index))
             except CorruptRecord:
+                # Damage is no proof that the entry was replaced.
                 break
             if payload is not None and unpack_entry(loads_stored(payload)).id.term == self._seen[index]:
                 break

@@ -217,11 +217,13 @@ class _Subject:
         if isinstance(command, KeyCommand):
             return command.key == self.key
         if isinstance(command, InstallChunk | LiveChunk):
+            # A live copy also carries patches, for rows that have changed since they were copied.
             parts = (command.patches, command.entries) if isinstance(command, LiveChunk) else (command.entries,)
             try:
                 return any(name == ROW + self.key for part in parts for name, _ in decode_entries(part))
             except CodecError:
                 return False
+        # `played` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores nothing.
         return not isinstance(command, Expire | Note)
 
     def _adds(self, command: Command) -> bool:
@@ -258,10 +260,13 @@ class _Subject:
     def _row(self, entry: Entry, number: int, one: Decoded, outcome: Row | None) -> Row:
         index = entry.id.index
         if self.style.controller and isinstance(one.command, Put):
+            # The controllers' list of tokens has their verifiers, which are never shown.
             one = one._replace(command=one.command._replace(value=without_verifiers(one.command.value)))
         said = describe_operation(one, self.style, self.narrator)
+        # A transaction or a live page may have many keys, so its words are narrowed to this one.
         if text := self.narrator.for_key(one.command, self.key):
             said["text"], outcome = text, outcome_for_keys(one.command, outcome, self.key.__eq__)
+            # Unlike a put's outcome, theirs names no version. A key that is missing afterwards has none.
             if outcome and outcome["text"] == "done" and outcome["version_after"]:
                 outcome = outcome | {"text": f"done, version {outcome['version_after']}"}
         return {

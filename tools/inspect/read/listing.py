@@ -91,6 +91,7 @@ class Wanted:
     @cached_property
     def _keys(self) -> set[bytes]:
         key = bytes.fromhex(self.key or "")
+        # A binary key is shown as "0x...". A user who types that may mean either that key or the text itself.
         return {key, key_meant(key)}
 
     @cached_property
@@ -135,6 +136,7 @@ class Wanted:
             if self.session[1:] not in ([], [operation.seq]):
                 return False
 
+        # A caller that filters by author also asks for `authors`, which sets `style.author`.
         if self.by is not None and style.author is not None:
             author = style.author(operation.token)
             short_name = author.partition(" ")[2]  # "shop" for "token shop"
@@ -314,10 +316,13 @@ def _raise_for_damage(gaps: list[Gap]) -> None:
 def _heading(peer: OpenPeer, style: Style, wanted: Wanted, low: int, high: int) -> list[str]:
     lines, gone = [], low - 1
     if low > high:
+        # The log is empty, so only its base says how far it is compacted.
         with peer.log.read() as txn:
             gone = read_base(txn)[0].index
+    # Compacted entries are worth a line only if the listing would have begun among them.
     if gone and wanted.first <= gone and wanted.tail is None:
         lines.append(f"-- entries up to {gone} are compacted")
+    # The controllers' keys and the commands of a user's state machine are in no shard anyway.
     if style.shards is None and not style.controller and style.machine is None:
         lines.append("-- the number of shards is not known, so keys are shown without theirs: give --shards")
     return [*lines, HEADER]
@@ -336,6 +341,7 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: st
         elif step.entry.id.index >= first:
             yield step.entry, outcomes_with_values(step, style) if form == "page" else outcomes_of(step)
         elif step.player is not None:
+            # The entry is not shown, but later outcomes depend on it.
             step.player.play(step.entry)
 
 

@@ -279,6 +279,7 @@ class Past:
         assert view.log is not None
         if self._player is None:
             return
+        # The log can confirm the replay's position with its base, or with a readable entry at that index.
         at = self._player.at
         found = [there.base] if at.index == there.base.index else []
         with suppress(StoreError):
@@ -293,6 +294,8 @@ class Past:
     def _continues(self, view: View, there: Reach) -> bool:
         assert view.log is not None
         try:
+            # `joins` is false while a snapshot is replacing the log. Going on from that state would skip the old entries,
+            # which `whole_log` wants.
             return joins(view.log, there.stored) or not self._whole_log
         except CorruptRecord:
             return True  # the state has the effect of that entry
@@ -313,12 +316,14 @@ class Past:
                 self._limits.append(item.text)
                 self.damaged |= item.damage
                 self.unknown += item.last - self._done
+                # Without the effects of these entries, the states after them are unknown.
                 self._done, self._player = item.last, None
                 yield item
                 continue
             need_shards(source, self._shards, item)
             self._done = item.id.index
             if self._player is None:
+                # Consecutive entries without a known state make one range, and so one sentence in `limits`.
                 if not self._blind or self._blind[-1][1] + 1 != self._done:
                     self._blind.append([self._done, self._done])
                 self._blind[-1][1] = self._done

@@ -157,6 +157,7 @@ def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | Non
     from shardkv.peer.exports import kept_exports  # which loads Trio
 
     earlier = [path for number, path in kept_exports(peer.directory).items() if here.base.index <= number < index]
+    # While a snapshot is being installed, the log may end before the stored state, or not lead to it.
     if earlier and index == here.stored.index <= here.last and not here.replaced:
         return earlier[-1]
     return None
@@ -199,6 +200,7 @@ def _index(target: Target, here: Reach) -> int:
     committed = max(here.committed, target.committed)
     known = {"applied": here.stored.index, "commit": committed}
     to = known[target.to] if target.to in known else int(target.to)
+    # The stored state needs no entries, and may be ahead of the log while a snapshot is being installed.
     if to > here.last and to != here.stored.index:
         raise NotThere(f"index {to} is not in the log: it ends at {here.last}")
     if to > committed and not target.uncommitted:
@@ -321,6 +323,7 @@ def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -
     """Yield where the shards of two states of one group differ. In which scope their rows are does not matter."""
     for shard in range(machine.shard_count(replayed)):
         a, b = machine.record(replayed, shard), machine.record(stored, shard)
+        # A shard's incarnation selects the scope, which is the prefix under which its rows are stored.
         if a._replace(incarnation=0) != b._replace(incarnation=0):
             yield f"shard {shard}: stored is {_shard_text(b)}, the log gives {_shard_text(a)}"
         if a.state not in HELD or b.state not in HELD:

@@ -215,6 +215,7 @@ def _shape(
         for entry in read_entries(log, base.index + 1):
             unapplied.see(entry)
     # What is applied or compacted is committed, even if the stored commit index lags.
+    # A commit index beyond the log's end is damage, which `verify` reports. A shape has no position there.
     commit = min(max(hard.commit, base.index), ends[-1].index)
     agreed = [members, *(membership for index, membership in unapplied.members.items() if index <= commit)][-1]
     latest = [members, *unapplied.members.values()][-1]

@@ -174,6 +174,7 @@ def _number_in_force(peer: OpenPeer) -> int:
 
     `info.committed_configuration` has it too, but loads all modules of a peer.
     """
+    # Committed entries may have a newer one than the stored state. If they cannot be applied, the stored one counts.
     for through_log in ("log" in peer.engines, False):
         with suppress(CorruptLog, CorruptRecord, CodecError), moment(peer, through_log=through_log) as now:
             value = record_in(now.machine, now.txn, CURRENT)
@@ -192,9 +193,11 @@ def _stored(peer: OpenPeer) -> Iterator[Row]:
 
         yield {**current, "next": record(NEXT)}
         if repairs := record(REPAIRS):
+            # The state does not say which entry wrote the record, so it gets the state's position. A kvsrv has none.
             yield repairs | (ZERO if peer.is_kvsrv else read_applied(view.meta)[0])._asdict()
         scope = scope_of(0, view.machine.record(view.state, 0))
         for key, _ in versioned.rows_from(view.state, scope, scope + PAST, prefix_stop(scope + PAST)):
             if past := record(key.decode()):
+                # Why a change was cancelled is stored with the outcome of its request, if it had one.
                 outcome = value(request_key(bytes.fromhex(past["request"])))
                 yield past | {"type": "stored", "why": "" if outcome is None else unpack_outcome(outcome).cancelled}

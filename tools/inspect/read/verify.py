@@ -270,6 +270,7 @@ def _check_log(
     # What the log has at the applied index, and at the end that the hard state remembers.
     at_applied = base if base.index == applied.index else None
     at_end = base if hard.log_end.index <= base.index else None
+    # See `Compared`. An applied entry is committed even if the stored commit index lags.
     last_digested = {"all": MAX_INT, True: max(hard.commit, applied.index)}.get(compared, 0)
     for entry in read_entries(log):
         term, index = at = entry.id
@@ -307,6 +308,7 @@ def _check_journal(log: ReadTxn, report: VerifyReport) -> None:
     assert report.owner is not None
     *_, incarnation = report.owner
     for line in read_journal(log):
+        # A line that was stored without an owner proves nothing.
         if line.owner not in (None, incarnation):
             report.findings.append(
                 f"log/journal has a line ({line.name}, term {line.term}) of another peer, incarnation {line.owner}"
@@ -365,6 +367,8 @@ def _state_against_log(
     """Yield a problem if the log does not continue the state."""
     # The state is empty, and the entries that would rebuild it are compacted.
     if applied == ZERO != base:
+        # A peer empties a damaged state/ on purpose, and waits for its leader's snapshot. If it was stopped meanwhile, it
+        # needs no help, which is what the kind "crash" means.
         yield "crash", NO_STATE
     elif applied.index < base.index:
         text = f"applied {position(applied)} is before the log's base {position(base)}"

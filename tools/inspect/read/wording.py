@@ -321,6 +321,7 @@ def _chunk(entries: bytes) -> str:
     except CodecError:
         return "a part that cannot be decoded"
     keys = sum(name.startswith(ROW) for name in names)
+    # The controller sends an empty chunk as a probe, to learn where the copy stands.
     if not names:
         return "how much has arrived?"
     return f"{counted(keys, 'key')} and {counted(len(names) - keys, 'record')} of sessions"
@@ -340,17 +341,20 @@ def _live_row(chunk: LiveChunk, key: bytes) -> str | None:
 
 
 def _live_chunk(chunk: LiveChunk) -> str:
+    # `reached` is the position to which the chunk brings the copy. An empty one is the order to drop the copy.
     if not chunk.reached:
         return "drop what has arrived, and start again"
     try:
         payloads = [payload for _, payload in decode_entries(chunk.patches)]
     except CodecError:
         return "a part that cannot be decoded"
+    # A patch without a payload removes its key.
     deleted = payloads.count(b"")
     parts = [_chunk(chunk.entries)] if chunk.entries else []
     if payloads:
         parts.append(f"{counted(len(payloads) - deleted, 'key')} changed and {deleted} deleted meanwhile")
     text = ", ".join(parts) or "nothing new"
+    # Any other position says that the copy agrees with the frozen shard, and needs no more patches.
     return text if is_live_position(chunk.reached) else f"{text}, up to the freeze"
 
 
@@ -435,6 +439,7 @@ class _Records:
         change = self._store.unpack_change(value)
         before, self._change = self._change, change
         num = change.config.num
+        # The record is written again as its change goes on. That of another change says nothing about what is new.
         if before is not None and before.config.num != num:
             before = None
         if change.cancelled:
@@ -444,8 +449,10 @@ class _Records:
             }
             return f"change {num} cancelled{why.get(change.cancelled.name, '')}"
         if change.installs:
+            # The controller adds a shard to this set before it sends the INSTALL, so only the new ones are named.
             new = change.installs - (before.installs if before else frozenset())
             return f"change {num}: {named('shard', new)} may now be installed"
+        # Moves can be named only if the preceding configuration is known. Its entry may be compacted, or not read.
         old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
         known = old is not None and old.num == num - 1
         return f"change {num} posted: {_moves(old, change.config) if old and known else _owners(change.config)}"

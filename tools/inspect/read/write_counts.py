@@ -168,6 +168,7 @@ def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:
     is the index `after`, if that is not 0 and the history reaches back so far, or else the index of the earliest state.
     History older than necessary is not read.
     """
+    # If no state is old enough, `start_at` and `start_for` give the earliest one. Time 0 means unknown.
     if around and 0 < (found := window.start_at(around[0])).time_ms <= around[0]:
         return found.at.index
     return after if after and window.start_for(after).index <= after else window.first.index

@@ -260,6 +260,7 @@ def _written(
     for key, old in before.items():
         if (new := after[key]) is not None and new != old:
             found.append(_row(key, new))
+        # A row that is gone because its time was over has expired. No client has deleted it.
         elif new is None and old is not None and not 0 < old.expires_ms <= time_ms:
             found.append([key.hex(), old.version, None, 0])
     return found
