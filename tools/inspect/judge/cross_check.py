@@ -83,6 +83,7 @@ def _knows_its_loss(log: Log, at: LogId) -> bool:
     if facts.mode == "recovering":
         # ZERO: it went back in time, and does not know how much it has lost. `highest` is how far its log has reached.
         return facts.recover_to == ZERO or max(facts.recover_to, facts.highest) >= at
+    # A damaged peer is not recovering yet, but its next start finds the damage.
     return bool(log.disk.damage) and facts.highest >= at
 
 
@@ -92,6 +93,7 @@ def _lost_entries(group: Group) -> Iterator[Finding]:
         # `holds` is None if the entry is compacted, which proves no loss.
         lacking = [log for log in group.later if log.shape.holds(at) is False and not _knows_its_loss(log, at)]
         suspects = [log for log in lacking if log.shape.counts]  # neither recovering nor forming
+        # A minority may only lag. And a fault needs a suspect: a peer that would vote without the entry.
         if group.leave_no_majority(lacking) and suspects and at.index > 1:  # a new peer makes entry 1 itself
             yield cross_text.lost_entries(group, at, witness, lacking, suspects)
             return
@@ -215,6 +217,7 @@ def _start_in_older_term(log: Log, election: Line) -> Line | None:
 
 
 def _chose_another(log: Log, term: int, leader: Log) -> bool:
+    # A candidate votes for itself. Its line has no `peer`, so it always counts.
     votes = (line for line in log.facts.journal if line.term == term and line.name in ("vote", "candidate"))
     return any(line.peer != leader.shape.peer for line in votes)
 

@@ -158,6 +158,8 @@ def _merged_range(
     if best.state != "short":
         return best, voters
     compacted_by = [name for name, log in logs.items() if log.base >= line.first]
+    # Entries that too few peers have, or that are damaged, end the merged log at the first of them. If there are neither,
+    # running peers have compacted them since their bases were read.
     if not compacted_by and (sides or line.state == "gap"):
         return replace(best, last=line.first), voters
     # Only committed entries are compacted, so the merged log goes on although no majority shows them.
@@ -174,6 +176,7 @@ def _identity(log: PeerTrace) -> tuple[int, int]:
 
 def _last(log: PeerTrace) -> int:
     """Return the last index of a log, which may itself be damaged."""
+    # A gap may end at a corrupt index far beyond the real end. So it counts only as far as a reader would try entries.
     damaged = (min(gap["last"], gap["index"] + TRIES_MAX) for gap in log.gaps)
     return int(max([log.base, *(run["last"] for run in log.runs), *damaged]))
 

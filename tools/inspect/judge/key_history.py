@@ -151,6 +151,7 @@ def _may_be_in_a_mass_write(operations: Sequence[Row], groups: Iterable[GroupHis
     """Return whether a delete or a batch has touched the key. A batch of one key is sent as a single put."""
     if any(map(_is_delete_or_batch, operations)):
         return True
+    # A load is recognized by its client, and a write without a session names none.
     puts = (row for row in operations if row["command"] in ("put", "transact") and "client" in row)
     return may_belong_to_a_load(groups, [(int(row["client"], 16), row["time_ms"]) for row in puts])
 
@@ -185,6 +186,7 @@ def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
         if not (expired and row["command"] == "expire"):
             yield row
         if "num" not in row:  # no step of a move
+            # A key can expire again only after a new write, or if its first expiry was not committed.
             may_have_written = _certainty(row) < _REPLAYED or bool(row["outcome"]["version_after"])
             expired = row["committed"] if row["command"] == "expire" else expired and not may_have_written
 
@@ -196,6 +198,7 @@ def _latest(found: KeyHistory) -> Row:
 def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
     """Rank a group, highest the one that has the key now. A copy that is still arriving does not count."""
     state, num = _latest(found)["state"], _latest(found)["num"]
+    # During a move, the frozen source and the serving target have the same number.
     return state in ("serving", "frozen"), num, state == "serving"
 
 
@@ -241,6 +244,7 @@ def _twin(
     log_fits_state = own is not None and head.base <= head.applied and own.position(head.applied.index) == head.applied
     if not log_fits_state:  # only its own replay says what is wrong
         return None
+    # Its outcomes are borrowed, so it must have read all of this peer's entries, without damage.
     twins = (
         answer
         for other, answer in answers.items()
@@ -288,6 +292,7 @@ def _limits_of_group(answers: Sequence[KeyHistory], stored: int) -> list[str]:
     fullest = max(candidates, key=reach)
     limits = []
     for answer in answers:
+        # Damage is reported even if another peer makes up for it.
         if answer.damaged or (answer is fullest and not one_lacks_nothing):
             limits += [f"{answer.head['peer']}: {limit}" for limit in answer.limits]
     return limits
@@ -298,6 +303,7 @@ def _identity(row: Row) -> tuple[int, ...]:
 
     An expiry shares its number with the operation that has found it, and comes first, except at an install.
     """
+    # The key arrives with the install, so it cannot expire here before that.
     within = {"install": 0, "expire": 1}.get(row["command"], 2)
     return row["index"], row["term"], row["operation"], row["time_ms"], within, 0
 
@@ -310,6 +316,7 @@ def _certainty(row: Row) -> int:
 
 def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
     """Yield a group's operations, each with its place among those of all groups: (change, phase, time)."""
+    # Only the steps of moves have a number. What precedes the first one was done before its change.
     num = next((row["num"] - 1 for row in group.operations if "num" in row), _latest(group)["num"])
     for row in group.operations:
         num = max(num, row.get("num", 0))

@@ -77,6 +77,7 @@ class Line:
 
     def is_jump(self, count: int) -> bool:
         """Return whether a recovery or a cancelled move has set this count."""
+        # A shard from an old copy counts on from its floor, which may be any number. Other jumps go to a `first_count`.
         floors = (stretch.end.floor for stretch, _ in self.parts)
         return count > 0 and (count in floors or not continues(count - 1, count))
 
@@ -244,10 +245,12 @@ class Branch:
 
         def differs(key: bytes, step: int) -> bool:
             ours, theirs = ledger.cell(stretch, key, step), ledger.cell(part, key, 0)
+            # A key that has expired may be missing from the backup without any write.
             if theirs.value is None:
                 return ours.value is not None and not has_expired(ours, stretch)
             return not ours.same(theirs) or bool(ours.expires_ms) != bool(theirs.expires_ms)
 
+        # `apart` counts the keys that differ. Before step 0 the stretch has none, so all of the line's do.
         apart, found = sum(1 for _ in ledger.keys((part, 0, 0))), stretch.steps
         for step, written in groupby(ledger.written(stretch), key=lambda one: one[0]):
             apart += sum(differs(key, step) - differs(key, step - 1) for _, key in written)
@@ -277,10 +280,12 @@ class Branch:
     def lost_cell(self, key: bytes) -> Cell:
         """Return the `cell` of a lost key, with its author and time also if only hints show them."""
         cell = self.cell(key)
+        # A replayed write has its author and time. A key of the stored state, at step 0, has neither.
         if cell.step:
             return cell
         since_parting = self._hints(key)
         hints = since_parting or self._ledger.hints(self.stretch, key, 0)
+        # A hint may be a write that failed. It counts if it has this very value, or if no other can have written the key.
         is_known = _has_put(hints, cell) or (since_parting is not None and len(since_parting) == 1)
         return cell._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else cell
 
@@ -293,11 +298,13 @@ class Branch:
     def _is_proved(self, key: bytes) -> bool:
         """Return whether the versions alone show that the line never had this state of a key."""
         ours = self.cell(key)
+        # A missing key has no version to compare, and an expired one is rightly gone.
         if ours.value is None or has_expired(ours, self.stretch) or self.line.has_had(key, ours):
             return False
         place = self._place if self._at_parting else (0, 0)
         theirs = self.line.cell(key, place)
         removed = self._point.removed if self._at_parting else self.line.first.removed
+        # Had the line overwritten or removed this state, it would have given out a greater number.
         return ours.version >= (removed if theirs.value is None else theirs.version)
 
     def _is_lost(self, key: bytes) -> bool | None:

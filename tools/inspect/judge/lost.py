@@ -162,6 +162,7 @@ class _Search:
 
     def _may_miss_cut(self, disk: Disk) -> bool:
         """Tell whether entries that a repair has cut from this log may be committed, and yet in no log at hand."""
+        # An unreadable disk rules nothing out.
         if disk.owner is None or disk.facts is None:
             return True
         # Controllers store no keys. A refilled peer has all that was committed, and so has a majority of intact voters.
@@ -194,6 +195,8 @@ class _Search:
             elif disk.owner.cluster != self.members.cluster:
                 self.limits.append(f"{disk.place} is of another cluster, and was not compared")
             elif disk.facts.shape is None:
+                # Group 0 stores no keys of the cluster. But a folder or a kvsrv that is given alone must not pass as
+                # compared.
                 if len(disks) == 1 or disk.owner.gid > 0:
                     self.limits.append(f"{disk.place} has no log, and was not compared")
             elif disk.owner.gid:
@@ -322,16 +325,20 @@ class _Search:
         """
         ours, theirs = self.outlines[one.place], self.outlines[other.place]
         first, (equal, differs) = max(ours.first, theirs.first), one.digests.compare(other.digests, through)
+        # Logs that end at one index with different shards have forked, even if the differing entries are compacted.
         if differs or through > theirs.last or (through == ours.last == theirs.last and ours.copies != theirs.copies):
             return False
+        # Equal entries prove it if they go back to the first one, or include a command.
         return True if equal and (first == 1 or first <= ours.last_command) else None
 
     def _is_repaired(self, shard: int) -> bool:
         """Return whether the shard may have gone on from an older copy."""
+        # Without controllers, no repair can be ruled out. An `epoch` above 0 shows that they were rebuilt.
         return self.stage is None or bool(self.stage.epoch) or any(self._recoveries(shard))
 
     def _suspect_shards(self) -> set[int] | None:
         """Return the shards to replay, or None for all."""
+        # A disk without an outline may have had any shard.
         if self.outlines.keys() != self.logs.keys():
             return None
         disks = [
@@ -357,6 +364,7 @@ class _Search:
 
     def _tells_all_of(self, one: Log, other: Log) -> bool:
         ours, theirs = self.outlines.get(one.disk.place), self.outlines[other.disk.place]
+        # These decide which writes count and how they are judged, so they must be equal for one replay to serve both.
         alike = {(_gid(log.disk), log.shape.last, self._is_member(log), self._committed(log)) for log in (one, other)}
         # Exports may reach further back than the outline shows.
         if ours is None or len(alike) > 1 or theirs.has_exports:
@@ -366,6 +374,7 @@ class _Search:
 
     def holders(self, stretch: Stretch) -> list[str]:
         """Return the labels of the disks that have a stretch."""
+        # A twin may reach less far back, and so lack a stretch that has ended before its first entry.
         end = LAST if stretch.end.how == "held" else self.ledger.point(stretch, LAST).at
         twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
         return [disk.label for disk in (stretch.disk, *twins)]
@@ -409,6 +418,7 @@ class _Search:
 
     def _committed(self, log: Log) -> int:
         disk, committed = log.disk, self._commitment(_gid(log.disk)).through(log.shape)
+        # `later` is the second reading of a running peer, which may have committed more by then.
         if self._is_side(disk) and disk.later and disk.later.shape:
             committed = max(committed, disk.later.shape.commit)
         return committed
@@ -422,6 +432,7 @@ class _Search:
         except Unreadable as error:
             damage = [error.why]
         self.limits += [f"{disk.label}: {text}" for text in damage]
+        # The unreadable part may have later writes, so "not written since" can no longer be proved.
         if damage and self._is_side(disk):
             self.sure.discard(_gid(disk))
 
@@ -468,6 +479,8 @@ class _Search:
     def _is_doubtful(self, branch: Branch) -> bool:
         """Return whether anything speaks against taking a branch for the past of the line."""
         stretch = branch.stretch
+        # A former owner would have frozen the shard, an outside disk may be of another history, and a recovery or a
+        # cancelled move (a jump) may have left writes behind.
         serves_beside_owner = self._is_side(stretch.disk) and stretch.end.how == "held" and not stretch.end.frozen
         is_stranger = not self._is_member(stretch) and stretch.disk.place not in self.past
         return serves_beside_owner or is_stranger or (branch.jumped and not self._was_handed_on(stretch))

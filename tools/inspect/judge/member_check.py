@@ -157,6 +157,7 @@ def _choose_between_copies(original: Disk, copy: Disk, owner: Owner, *, is_forke
 
 def _is_newer(one: Disk, other: Disk) -> bool:
     ours, theirs = (disk.facts.shape if disk.facts else None for disk in (one, other))
+    # A peer's term never goes back, so a copy with a later log but an earlier term is not the newer one.
     return bool(ours and theirs and ours.term >= theirs.term and (ours.last, ours.term) > (theirs.last, theirs.term))
 
 
@@ -261,8 +262,10 @@ def _is_in_the_way(old: Disk, owner: Owner, in_use: Owned, scope: Scope) -> bool
     A peer that has moved to another machine leaves behind a disk with its name, which is not in the way.
     """
     newer = [disk for disk, its in in_use if its.name == owner.name]
+    # Without a newer disk, this is all that the peer has. With one, a directory of another name is never started.
     if old.place.name != owner.name or not newer:
         return not newer
+    # Its name counts where the peer is started: in the folder of a local cluster, or beside its newer disks.
     is_home = any(folder.local and folder.path == old.place.parent for folder in scope.folders)
     return is_home or all(disk.place.parent == old.place.parent for disk in newer)
 
@@ -348,6 +351,7 @@ def _lost_directories(
 def _may_vote(name: str, groups: Mapping[int, Group], incarnation: int | None = None) -> bool:
     """Tell whether to believe a file that names a voter. The disks may show it as removed, replaced or a learner."""
     gid, peer = split_name(name) or (-1, -1)
+    # No disk names the voters, so nothing contradicts the file.
     if gid not in groups or not groups[gid].needed:
         return True
     incarnations = (number for log in groups[gid].logs for voter, number in log.facts.members if voter == peer)

@@ -142,6 +142,7 @@ def only_its_state(disk: Disk) -> bool:
 
 def _stateless(log: Log) -> bool:
     """Tell whether a peer needs a snapshot from another one."""
+    # The entries up to `base` are compacted, so the log cannot bring an older or unusable state up to date.
     if log.facts.applied is not None:
         return log.facts.applied.index < log.facts.base
     unusable = log.disk.facts is not None and log.disk.facts.applied is None
@@ -311,6 +312,7 @@ def _open_removals(group: Group) -> Iterator[Finding]:
 
 def _has_settled_members(group: Group, log: Log) -> bool:
     """Tell whether a log's last change of members is committed. The stored commit index lags, so all logs are asked."""
+    # A peer of an older release does not tell the index. Then its whole log must be committed.
     at = log.facts.members_at
     return group.commitment.through(log.shape) >= (log.shape.last.index if at is None else at)
 

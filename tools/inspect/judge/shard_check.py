@@ -47,6 +47,7 @@ def witnesses(group: Group) -> list[Facts]:
     voting = [
         facts for facts in with_state if facts.mode == "voter" and not (facts.shape and group.learns(facts.shape.peer))
     ]
+    # `spare` is the largest minority. Of more voters than that, one belongs to each majority.
     return with_state if len(voting) > max(group.spare, 0) else []
 
 
@@ -60,6 +61,7 @@ def _stored(group: Group) -> Mapping[int, Shard]:
 
 def _reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
     """Return the last change in which the group may have done a step for a shard, and whether that is more than copying."""
+    # `shards` are from the stored state, and `moves` from the entries after it. A "staging" shard is still being copied.
     records = [record for facts in peers if (record := (facts.shards or {}).get(shard))]
     steps = [facts.moves[shard] for facts in peers if shard in facts.moves]
     return max([(0, False), *steps, *((record.num, record.state != "staging") for record in records)])

@@ -181,8 +181,10 @@ def _time_unaware(since_elected: Iterable[Event], successor: Event) -> tuple[str
     """Find in a leader's events why it has missed the election of its successor, and the event that ends this."""
     cause = None
     for event in since_elected:
+        # It has learned of the new term, or the run in which it led is over.
         if event.term >= successor.term or event.kind in ("start", "stop", "crash"):
             return cause, event
+        # Only a pause that lasted until the election explains it. A pause also loses the majority, so it comes first.
         if event.kind == "pause" and (event.until_ms or 0) >= successor.time_ms:
             cause = "paused"
         elif event.cause == NO_MAJORITY and cause is None:
@@ -220,6 +222,7 @@ def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: in
 
 def _some_leader(group: GroupHistory) -> str:
     """Name who did something in a group, if no disk names the leader of that time."""
+    # A kvsrv is a single server without elections, so it has done everything itself.
     return next((name for name, one in group.traces.items() if one.head.store == "kvsrv"), f"group-{group.gid}")
 
 
@@ -380,7 +383,9 @@ def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committe
     named_so_far: dict[tuple[str, int], int] = {}
     for put, committed in group.told:
         if isinstance(put, ConfigRecord):
+            # Versions are by key. Each old configuration has its own, while `next` and `current` have one each.
             key = put.record, put.num if put.record == "past" else 0
+            # A put without a version has no condition.
             if put.version is None or put.version > named_so_far.get(key, -1):
                 yield put, committed
                 if put.version is not None and committed == "yes":
@@ -429,8 +434,10 @@ def _change(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] 
     if told.record == "current":
         without = f", without moving {named('shard', stayed)}" if (stayed := _stayed(asked, told.shards)) else ""
         return "in-force", f"configuration {num} is in force{without}"
+    # A record `past` only keeps a configuration for later.
     if told.record != "next":
         return None
+    # After the post, `next` is written again to cancel the change, or to allow more installs.
     if told.cancelled:
         return "cancel", f"the change to configuration {num} is cancelled: {CANCELS[told.cancelled]}"
     if told.installs:
@@ -502,6 +509,7 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
     """List the moves of each configuration whose predecessor is known."""
     steps = _committed_steps(groups)
     for num, config in configs.items():
+        # Configuration 1 is the first, and needs no predecessor.
         config.moves_known = num == 1 or num - 1 in configs
         if not config.moves_known:
             continue

@@ -264,6 +264,7 @@ def _seen(disk: Disk, group: Group | None) -> SeenPeer:
     running, shape = (disk.facts.running, disk.facts.shape) if disk.facts else (None, None)
     if shape is None:
         return SeenPeer(disk.label, str(disk.place), gid, peer, running)
+    # What the group has committed says nothing of a twin or an old disk, which may be of another history.
     member = group is not None and any(other is disk for other in group.disks)
     committed = group.commitment.through(shape) if group is not None and member else shape.commit
     return SeenPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, _crashes(disk))

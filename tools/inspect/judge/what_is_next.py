@@ -72,6 +72,7 @@ def _from_disks(usable: Owned, members: Members, earlier: Sequence[Finding]) -> 
         down=_without_a_majority(members, earlier) | set(map(gid_in, blocking)),
         blocking=blocking,
         running=frozenset(owner.name for _, owner in _running(usable)),
+        # The other places are addresses of running peers.
         on_disk={owner.name: disk.place for disk, owner in usable if disk.place.is_dir()},
     )
 

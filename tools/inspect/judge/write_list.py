@@ -133,6 +133,8 @@ def _why_groups_may_be_missing(known: Sequence[Configuration], heads: Mapping[Pa
     """Return why the configurations may not name all groups, or ""."""
     if not known:
         return "no controller was read"
+    # A group that has done a step of an unknown change shows that these controllers are behind. `nums` has the last
+    # change of each shard.
     newest = {head.gid: place for place, head in sorted(heads.items(), key=lambda item: item[1].last) if head.gid}
     changes = (num for place in newest.values() for _, num in maybe("disk_end", place).get("nums", ()))
     latest = max(changes, default=0)
