@@ -354,6 +354,8 @@ class Controller:
             return await attempt.cancelled(self.repairs())
         if self.repairs().of(change.config.num) is not None:
             return await attempt.repair()
+        # A first configuration must not hide shards that the groups hold from earlier. Once an install may have been sent,
+        # that check has passed, and would now find this change's own shards.
         if not old.num and self._used_groups is not None and not change.installs:
             return await attempt.first(self.directory)
         return await attempt.usual()
@@ -606,6 +608,7 @@ def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) ->
         why = causes[num]
     elif change.cancelled is Cancel.SILENCE:
         why = "a group did not do its step, and only the previous leading controller knew why: see `shardkv status`"
+    # An operator's cancel needs no reason. Without a cancel, a shard stays only if its keys would belong to nobody.
     elif change.cancelled or any(gid != NOBODY for gid, _ in stay):
         why = ""
     else:

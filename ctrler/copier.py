@@ -93,8 +93,10 @@ class Copier:
         """Wait for the shard's share of the freeze limit, and hold it until `room` closes. Tell `copy` the result."""
         calls.waits_for_no_group()
         gids, size = (calls.source.gid, calls.target.gid), copy.room_bytes
+        # A shard that is frozen already does not wait: that would only delay its clients.
         waits = copy.waits_for_room and not self._limit.has_room(gids, size)
         if waits:
+            # A live copy that has caught up must soon send new patches, or the source's notes of changed keys overflow.
             with trio.move_on_after(copy.room_timeout_s) as waiting:
                 await self._limit.wait_for_room(gids, size)
             if waiting.cancelled_caught:
@@ -113,6 +115,7 @@ class Copier:
                 after = copy.position
                 for number in count(1):
                     began = trio.current_time()
+                    # A copy that began live may still need patches after the freeze, and only `read_live` returns them.
                     if copy.action is Action.COPY_FROZEN and not is_live_position(after):
                         page = await calls.read_frozen(after, self._page)
                     else:
@@ -127,6 +130,7 @@ class Copier:
             calls.waits_for(calls.source, "read")
             async for page, read_s in taken:
                 await self._send(copy, calls, page, read_s)
+                # The target decides where the copy continues, and another controller may be sending pages too.
                 if copy.action is Action.DONE or copy.position != page.last:
                     both.cancel()  # the page that is being read is of no use
                     return

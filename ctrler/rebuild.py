@@ -295,6 +295,7 @@ class Rebuild:
         """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
         await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
         trial = await self._survey(0)
+        # The new controllers' files may be from before an upgrade. Below their groups' level they could move no shard.
         if self._highest > self._level.committed():
             await raise_cluster(self._level, [], self._highest)
         seen_epochs = [self._controller.repairs().epoch, *(held.epoch for held in trial.answers.values())]
@@ -398,6 +399,7 @@ class Rebuild:
                 answers[gid] = await holdings(GroupInEpoch(group, epoch))
                 self._highest = max(self._highest, level if answers[gid].shards else 0)
             except Unavailable as error:
+                # A group that rejects the connection may be alive, so the operator must not be advised to give it up.
                 if was_turned_away(error):
                     refusals.append(Refused(str(error)))
             except Refused as refusal:

@@ -262,10 +262,13 @@ async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrd
     """
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
+        # A new group may begin at a lower level, and groups refuse a move between levels.
         await raise_group(group, level, GROUP_S)
         if held:
             await _serve_again(controller, group, held, num)
     except Unavailable as silence:
+        # `Unavailable` would keep this request open, and it blocks all others for the lost groups. Nothing is posted yet,
+        # so a refusal can end it, and the operator can choose another target.
         raise Refused(f"group {group.gid} is to take shards, and does not answer: {silence}") from silence
 
 

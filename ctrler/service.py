@@ -462,6 +462,7 @@ class ControllerService:
         without_identity = await self.controller.directory.groups_without_identity()
         source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if pending else ""
         peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
+        # Controllers without a configuration know only the groups that have called them.
         if not state.current.num and not peers:
             peers = [list(item) for item in sorted(self._used_groups.items())]
         return [int(Code.OK), pending, source, peers, without_identity]
@@ -469,6 +470,7 @@ class ControllerService:
     async def _posted_repairs(self) -> list[Any]:
         """Return the reply to REPAIRS: the posted repairs, and the retired groups."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
+        # A repair is stored before its change is posted, which may never happen.
         posted = self.controller.repairs().until((state.running.config if state.running else state.current).num)
         return [int(Code.OK), [list(repair) for repair in posted.made], sorted(posted.retired)]
 

@@ -308,10 +308,12 @@ class RaftCore:
         self, leader: Leader, sender: PeerId, message: AppendReply | HeartbeatReply | SnapshotReply, now: float
     ) -> None:
         state = self.state
+        # A reply to a message that this leader does not remember shows that it went back in time.
         if rollback.is_from_the_future(state, leader, message):
             rollback.resign(state, now)
         elif isinstance(message, AppendReply):
             leadership.on_append_reply(state, leader, sender, message, now)
+            # A refusal, or less in a heartbeat's reply than was acknowledged, may show that the follower went back.
             if message.match is None:
                 rollback.on_refusal(state, leader, sender, message)
         elif isinstance(message, HeartbeatReply):
@@ -319,6 +321,7 @@ class RaftCore:
             rollback.on_heartbeat_reply(state, leader, sender, message)
         else:
             leadership.on_snapshot_reply(state, leader, sender, message, now)
+            # The node sends the chunks, so it needs the reply too.
             state.snapshots.append(Envelope(sender, state.me, message))
 
     def _on_won(self, now: float) -> None:
@@ -465,6 +468,7 @@ class RaftCore:
         for promise in state.durability.release(state.term):
             if promise.envelope is not None:
                 state.outbox.append(promise.envelope)
+            # A promise without a message is this peer's vote for itself, which counts only now that it is durable.
             elif isinstance(state.role, Candidate) and not state.role.pre:
                 state.role.votes[state.me] = True
                 if election.won(state):
@@ -480,6 +484,7 @@ class RaftCore:
         it, so it does not vote in this term again.
         """
         state = self.state
+        # A peer that went back has no `recover_to` until its leader names one.
         if state.needs_snapshot or state.installing is not None or state.went_back:
             return
         if min(state.stable_id(), state.log.id_at(state.commit)) >= state.recover_to:

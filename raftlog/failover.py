@@ -54,6 +54,7 @@ def on_leader_lost(state: CoreState, sender: PeerId, message: LeaderLost, now: f
 
 
 def _would_vote(state: CoreState, now: float) -> bool:
+    # Just after a restart (`quiet_until`) it may have forgotten a leader that holds a lease.
     return state.electable and now >= state.quiet_until
 
 

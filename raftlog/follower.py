@@ -113,6 +113,7 @@ def _take(state: CoreState, entries: tuple[Entry, ...]) -> None:
 def _refuse(state: CoreState, sender: PeerId, message: AppendEntries, hint: int, conflict_term: int) -> None:
     state.mark("append refused")
     if not message.entries:
+        # An empty append names a position that this peer has acknowledged. If that is missing, it may have gone back.
         rollback.on_lacking(state, message.prev)
     reply = AppendReply(
         state.term, None, message.prev.index, hint, conflict_term, message.context, state.mode is Mode.VOTER

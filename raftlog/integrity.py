@@ -312,6 +312,7 @@ class Scrub:
                     write_base(txn, base, membership)
                 case b"boot":
                     txn.put("meta", b"boot", dumps(boot))
+                # An intent matters only during an installation, and none is under way.
                 case b"intent" | b"disks":  # a voter does not need the disk ids
                     txn.delete("meta", key)
                 case _ if key == KEY and stamp is not None:

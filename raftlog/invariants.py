@@ -132,6 +132,8 @@ def _check_change(core: RaftCore, state: CoreState, leader: Leader) -> None:
     old, new = state.log.membership_at(since - 1), state.membership
     if not old.voters:
         return
+    # Its own change must wait until the one before and an entry of its term are committed. An inherited one is not its
+    # doing.
     if since > leader.term_start and (state.commit < leader.term_start or state.committed_membership is not old):
         raise _broken(core, f"it changes the membership at {since}, and has committed only {state.commit}")
     if len(set(old.voting) ^ set(new.voting)) > 1 or not set(new.voting) <= set(old.peers):

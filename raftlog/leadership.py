@@ -175,6 +175,7 @@ def _bytes_of(state: CoreState, message: AppendEntries) -> int:
 
 
 def _may_send(state: CoreState, progress: Progress) -> bool:
+    # Its next entries are being read from the disk, and must not be asked for twice.
     if progress.reading:
         return False
     match progress.send_mode:
@@ -182,6 +183,7 @@ def _may_send(state: CoreState, progress: Progress) -> bool:
             return progress.probe_sent is None
         case SendMode.STREAM:
             return (
+                # The settings give fixed limits, and `progress.window` adapts to the speed of this peer's link.
                 len(progress.inflight) < state.config.window_messages
                 and progress.inflight_bytes < state.config.window_bytes
                 and progress.inflight_bytes < progress.window.size_bytes
@@ -598,6 +600,7 @@ def begin_transfer(state: CoreState, leader: Leader, to: PeerId, now: float) -> 
 
 def _maybe_transfer(state: CoreState, leader: Leader) -> None:
     to = leader.transfer_to
+    # Ask only once per heartbeat. Each heartbeat clears `transfer_asked`, because the message may be lost.
     if to is None or leader.transfer_asked:
         return
     progress = leader.progress.get(to)

@@ -144,10 +144,12 @@ def added_elsewhere(peer: PeerId, address: str) -> str:
 def _against_adding(members: Membership, new: Member) -> str:
     if members.level < features.MEMBER_CHANGES:
         return NEEDS_UPGRADE
+    # It is the learner already, so the request is a repeat.
     if members.learners == (new,):
         return ""
     if members.is_voter(new.id):
         return f"peer {new.id} is a voter already. If its disk is lost, use `shardkv peer replace`"
+    # One learner at a time. For a removed number waiting would not help, so it gets the next refusal.
     if members.learners and not members.has_removed(new.id):
         return f"peer {members.learners[0].id} is still a learner: start it and wait until it votes, or remove it"
     if new.id != members.next_id:

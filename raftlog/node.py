@@ -618,6 +618,7 @@ class Node:
         Only a turn that has begun a save may delay. So the next heartbeat, which brings no entries, makes the follower
         apply everything. It would not learn any sooner that the newest entry is committed.
         """
+        # Clients must not be delayed, and a former leader may still have some (`rsm.waiters`).
         if not self._has_saved or not self._backlog.entries or self.rsm.waiters or self.is_leader():
             return False
         state = self.core.state
@@ -629,6 +630,7 @@ class Node:
         they were refused."""
         if not self.is_leader():
             return most  # they are refused
+        # Applying or flushing is behind, and more entries would only pile up in memory.
         if self._backlog.entries or self._backlog.is_full():
             return 0
         room = self.core.proposal_room_bytes()

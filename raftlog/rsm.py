@@ -482,6 +482,7 @@ class Maintenance:
     def _flush(self, on_done: Callable[[], Any] = lambda: None) -> bool:
         """Start a flush, and return whether it has started. When it is done, compact the log and call `on_done`."""
         state = self._node.core.state
+        # Nothing may be written to a state that is being replaced or is lost, or by a node that has failed.
         if state.installing is not None or state.needs_snapshot or self._node.failure is not None:
             return False
 
@@ -549,6 +550,7 @@ class Maintenance:
         node, state = self._node, self._node.core.state
         base = state.log.base.index
         oldest = self._kept[0].last if self._kept else base
+        # Entries below `first_stored` are given up already, but the last transaction may not have deleted them all.
         left = self._first < state.first_stored
         if state.installing is None and (left or node.core.keep_from(node.clock()) > oldest):
             self.compacting = True

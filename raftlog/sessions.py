@@ -348,6 +348,7 @@ class Sessions:
         """Begin a new session. If there are too many, the least recently used one is removed."""
         # Sessions that are evicted now belong to other clients, so the horizon before this is right for this one.
         row = _Row(Session(0, counted.horizon, 0, []))
+        # `_evict` reads the tables, so they must have each session's last tick.
         if counted.sessions >= self._sessions_max:
             self._write_sessions()
         while counted.sessions >= self._sessions_max:

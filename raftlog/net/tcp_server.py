@@ -277,6 +277,7 @@ class TcpServer:
         `another` says that the request before it is complete."""
         if another and self._arriving.pop(client, None) is not None:
             client.limit_time(math.inf)
+        # Only a request that is longer than one read can hold much memory while it arrives.
         if wanted > RECEIVE_BYTES and client not in self._arriving:
             self._arriving[client] = wanted
             client.limit_time(trio.current_time() + self._limits.arriving_s)
@@ -284,6 +285,7 @@ class TcpServer:
                 by_token: Counter[bytes] = Counter()
                 for one, size in self._arriving.items():
                     by_token[one.token] += size
+                # The token that takes the most memory loses its oldest request.
                 oldest = max(self._arriving, key=lambda one: by_token[one.token])
                 del self._arriving[oldest]
                 oldest.cut("too many long requests are arriving, and its own takes the longest", "arriving")
@@ -385,6 +387,7 @@ class TcpServer:
             return reason
         if self.is_stranger(hello.sender, hello.incarnation):
             return f"peer {hello.sender} with incarnation {hello.incarnation} is no member of this group {self._gid}"
+        # An older program could not apply the group's entries. One that offers our own `LEVEL` needs no check.
         if hello.level < LEVEL and hello.level < (level := self._level()):
             return (
                 f"group {self._gid} is at level {level}, which peer {hello.sender} does not offer: use a newer program"
@@ -567,6 +570,7 @@ class TcpServer:
         taken_bytes = 0
         for body in bodies:
             for part in in_parts(body, most_bytes, most, client.frame_requests_max):
+                # A part is an array, whose head gives the number of its requests before they are decoded.
                 if requests and (taken_bytes > most_bytes or len(requests) + read_head(part or b"\0", 0)[1] > most):
                     yield requests, True
                     requests, taken_bytes = [], 0

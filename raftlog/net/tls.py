@@ -98,6 +98,7 @@ class TlsStream(trio.abc.AsyncResource):
     async def _take_in(self) -> bool:
         data = await self.read_raw()
         self.allowed_bytes -= len(data)
+        # A server limits what a caller may send before it has proved a token.
         if self.allowed_bytes < 0:
             raise trio.BrokenResourceError("TLS: too many bytes")
         self._incoming.write(data)
