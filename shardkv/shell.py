@@ -68,6 +68,7 @@ def _text(word: Word) -> str:
     if isinstance(word, int):
         return str(word)
     text = os.fsdecode(word)
+    # A leading "-" would be taken for an option, and "~" for a home directory.
     return f"./{text}" if isinstance(word, os.PathLike) and text.startswith(("-", "~")) else text
 
 
@@ -78,5 +79,6 @@ def _quoted(text: str) -> str:
         return "'" + re.sub("(?<= ) ", "'' ", text.replace("'", r"'\''")) + "'"
     # Debian's sh does not know $'...'. Only newlines at the end need that form, because $(...) drops them.
     body = text.rstrip("\n")
+    # `printf` would take a leading dash for an option.
     escaped = re.sub(rb"^-|[^\w./-]", lambda found: b"\\%03o" % found[0][0], os.fsencode(body)).decode()
     return f"\"$(printf '{escaped}')\"" + r"$'\n'" * (len(text) - len(body))

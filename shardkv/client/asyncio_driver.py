@@ -135,6 +135,7 @@ class AsyncioDriver:
             try:
                 self._loop.add_reader(copy.fileno(), self._read, wire)
             except NotImplementedError:
+                # This kind of loop, such as the proactor of Windows, cannot watch any socket.
                 self._can_watch = False
                 self._forget(wire)
             return self._can_watch

@@ -150,6 +150,7 @@ class ControllerCaller(GroupCaller):
         Only a given address counts, and only if it was never a controller's. Another cluster may have got any other."""
         if address in self._given and address not in self._epochs:
             told = await self._learn(None, address, replace=False)
+            # A peer that lists its own address is a controller after all.
             if told and address not in told:
                 self._guides.add(address)
                 self._next_after(address)
@@ -204,9 +205,11 @@ class ControllerCaller(GroupCaller):
     async def look(self, wait_s: float = ALL_S) -> Routing | None:
         """Fetch the configuration with `ask_all`, and then find out where the controllers are now."""
         reply = await self.ask_all(QUERY, [None], lambda reply: _routing_in(reply).age, wait_s)
+        # No controller of the file has ever answered, and no search was made yet: the file may be out of date.
         if self._is_unsure and not (self._turns or self._epochs):
             with trio.move_on_after(wait_s):  # wait for all: the fastest peer may name old controllers
                 await self._ask_each(self.peers()[:LISTED_AT_ONCE], replace=False)
+        # These controllers may be gone or old. Then only other peers can name the right ones.
         if reply is None or self.in_doubt:
             self._search()
         else:
@@ -258,6 +261,7 @@ class ControllerCaller(GroupCaller):
             return
         limit_s = inf if deadline_s is None else deadline_s
         with trio.move_on_after(limit_s) as scope:
+            # Half, so that one silent controller does not use up a short deadline.
             routing = await self.look(min(ALL_S, limit_s / 2))
             # An epoch above 0 shows a rebuild. With no sign of old controllers, the request itself can wait for a leader.
             if routing is None and (self.epoch or may_find_others):

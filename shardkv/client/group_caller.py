@@ -398,6 +398,7 @@ class GroupCaller:
         if denied := isinstance(failed, Denied):
             self.denied[server] = str(failed)
         self._next_after(server)
+        # The microsecond allows for rounding in the sums of times.
         timed_out = trio.current_time() >= request.until - 1e-6
         return Attempt(
             None, uncertain=failed.sent, why=str(failed), timed_out=timed_out, unreachable=not timed_out, denied=denied
@@ -419,6 +420,7 @@ class GroupCaller:
         return allowed
 
     def _next_after(self, server: str) -> None:
+        # A late failure must not undo what another call has learned meanwhile.
         if self.likely_leader == server:
             self.likely_leader = self.other_than(server)
 
@@ -433,6 +435,7 @@ class GroupCaller:
         if within or not rounds:
             return 0.0
         low, high = BACKOFF_S
+        # After 20 rounds the pause is above `high` anyway, and a far greater power would overflow.
         grown: float = low * BACKOFF_FACTOR ** min(rounds - 1, 20)
         return min(high, grown) * self._rng.uniform(0.5, 1.0)
 

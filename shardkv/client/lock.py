@@ -500,6 +500,7 @@ class _Hold:
 
     async def _try(self) -> int:
         """Ask for the lock once. Returns the token, or 0 if somebody else has it."""
+        # Set first: if the reply never comes, the key must still be deleted in the end.
         before, self._may_be_stored = self._may_be_stored, True
         done = await self._client.txn(
             txn.put(self._key, self._value, ttl=self._ttl),
@@ -510,6 +511,7 @@ class _Hold:
             self._news.held_at = -inf
             return int(done.results[0])
         holder: Versioned | None = done.results[0]
+        # This try has stored nothing, but an earlier one without a reply still may.
         if holder is None or holder.value != self._value:
             self._may_be_stored, self._news.held_at = before, trio.current_time()
             return 0

@@ -403,6 +403,7 @@ class _Puts(_Batches[int]):
 
         That looks only at the type and the shard of the command, so the first step stands for all."""
         value = self.values[keys[0]]
+        # A plain put cannot have a ttl.
         if len(keys) == 1 and self.ttl_ms is None:
             put = Put(keys[0], value)
             return put, encoded(put), lambda reply: [number_of(reply)]
@@ -449,6 +450,7 @@ class _Gets(_Batches[Versioned | None]):
         return min(GET_KEYS, self._batch_keys)
 
     def _size(self, batch: _Batch) -> int:
+        # The size of the values is unknown until they come. `expected` is an estimate from earlier replies.
         return max(len(batch.keys) * self._key_bytes, self._client._in_flight[self._owner(batch.shard)].expected)
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:

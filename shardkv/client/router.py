@@ -261,6 +261,7 @@ class Router:
         routing = self._routing
         if routing is None or routing.addresses.get(hint.gid or 0):
             return False
+        # A group that is listed without addresses was given up. An unlisted one may have joined in a later change.
         return hint.num <= routing.current.num or hint.gid in routing.addresses
 
     def refuses(self, routing: Routing) -> bool:

@@ -336,13 +336,17 @@ class Watch:
         has_learned = shard.learning is None
         args = [shard.number, self._prefix, self._exact, shard.position]
         reply = await self._client._read(Method.CHANGES, args, shard.number, STEP_S)
+        # An old peer lacks CHANGES, and denies unknown methods to all but admins. A WATCH finds the group instead, and
+        # raises if the error has another cause.
         if reply.code in (Code.BAD_REQUEST, Code.DENIED):
             await self._present(shard.number, STEP_S)
             shard.is_found = shard.may_wait = True
             return None
         answer = _answer(reply)
+        # The versions were read before this request, and no change is left to pass on, so they are the caller's.
         if has_learned and isinstance(answer, Changes) and answer.complete:
             shard.is_whole = True
+        # Once the versions are read, go on with CHANGES until they are whole: a reply to WATCH is never `complete`.
         shard.is_found, shard.may_wait = True, shard.is_whole or shard.learning is not None
         return answer
 

@@ -163,6 +163,7 @@ def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Ca
     with ExitStack() as locked, ExitStack() as undo:
         if shared:
             locked.enter_context(write_lock(folder / STATE, keep_waiting))
+        # A child would keep the file locks of a half-open database, and shut out other processes.
         locked.enter_context(no_fork())
         if shared:
             joined = MultiProcessEngine.join(folder / STATE, TABLES, STAMP, lambda: open_for_keys(folder).close())

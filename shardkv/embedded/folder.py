@@ -38,6 +38,7 @@ def check_place(folder: Path) -> None:
             return
         if not folder.is_dir():
             raise Refused(f"{folder} is a file: give the name of a folder")
+        # Hidden files, such as .DS_Store, appear in folders that their users take for empty.
         names = {name for name in names_in_use(folder) if not name.startswith(".")}
     except PermissionError as denied:
         if owner_hint := whose(denied):  # it belongs to another Unix user

@@ -253,6 +253,7 @@ class DirectKvServer(KvServer):
     def _takes(self, command: Transact) -> bool:
         """Return whether a request with this transaction would be applied."""
         try:
+            # The limits on keys, values and steps are checked by the decoder, which a direct commit would skip.
             data = encode_command(command)
             return (
                 len(data) <= COMMAND_BYTES_MAX and decode_command(data) == command and level_of(command) <= self._level
@@ -264,10 +265,13 @@ class DirectKvServer(KvServer):
         """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no commit."""
         expiry_ms = None
         if contents.next_expiry_ms != versioned.NEVER_MS:
+            # The alarm is in the group's time, and keeps the pause after the last EXPIRE.
             expiry_ms = max(contents.next_expiry_ms - contents.ahead_ms, self.machine._expire_after_ms)
             if (alarm := self._alarm) is not None and alarm.time_ms <= expiry_ms:
                 expiry_ms = None
+        # A direct commit may leave the file shorter than its full length. Only the writer thread may extend it.
         short = self._common.writable is self._shared and self._shared.is_short()
+        # An open request may be a watch, and the servers of other loops have watches and alarms of their own.
         if self._requests or expiry_ms is not None or short or len(self._common.servers) > 1:
             self._soon(self._hear, changes, expiry_ms, short)
 

@@ -232,6 +232,7 @@ class GroupMachine(VersionedMachine):
     def _freeze(self, txn: WriteTxn, record: ShardRecord, command: Freeze, action: Action, now_ms: int) -> list[Any]:
         shard = command.shard
         if action is Action.FREEZE:
+            # No group would receive the keys, so they would be lost.
             if command.gid == NOBODY and record.rows:
                 return error(Code.REFUSED, f"cannot unassign shard {shard}: it holds {record.rows} keys")
             record = _as_of(record, now_ms)._replace(
@@ -239,6 +240,7 @@ class GroupMachine(VersionedMachine):
             )
             self.put_record(txn, shard, record)
         elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
+            # The target's time goes on from the summary's. With that of the first freeze, keys would expire late.
             record = _as_of(record, now_ms)
         return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
 
@@ -253,6 +255,7 @@ class GroupMachine(VersionedMachine):
         self.put_record(txn, shard, record._replace(state=State.SERVING, num=num, gid=None, addresses=()))
 
     def _stage_anew(self, txn: WriteTxn, shard: int, record: ShardRecord, incarnation: int, num: int) -> ShardRecord:
+        # Only these have rows that are not garbage yet. A served shard never gets here.
         if record.state in (State.STAGING, State.FROZEN):
             self._retire(txn, shard, record)
         fresh = ShardRecord(State.STAGING, num, incarnation)
@@ -264,6 +267,7 @@ class GroupMachine(VersionedMachine):
         txn.put(GARBAGE, scope_of(shard, record), b"")
 
     def _stage(self, txn: WriteTxn, shard: int, record: ShardRecord, after: bytes, page: CheckedPage) -> list[Any]:
+        # A page may be late or repeated, or follow a lost one. Tell the controller where the copy ends.
         if after != record.position:
             return error(Code.RESUME, record.position)
         if not page.last:
@@ -282,10 +286,12 @@ class GroupMachine(VersionedMachine):
         shard = chunk.shard
         if chunk.after != record.position:
             return error(Code.RESUME, record.position)
+        # An empty `reached` asks to drop the copy. One without a position is empty already.
         if chunk.reached:
             record = self._store_page(txn, shard, store_patches(txn, shard, record, patches), page)
             self.put_record(txn, shard, record._replace(position=chunk.reached))
         elif record.position:
+            # Each start takes a new incarnation, and a change has only a limited range of those.
             if restarts_of(record) >= RESTARTS_MAX:
                 return error(Code.REFUSED, f"the copy of shard {shard} was started {RESTARTS_MAX} times")
             record = self._stage_anew(txn, shard, record, record.incarnation + 1, record.num)
@@ -302,18 +308,22 @@ class GroupMachine(VersionedMachine):
 
     def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: Summary, now_ms: int) -> list[Any]:
         """Serve the copy, if its summary is the one that the source sent."""
+        # The copy lacks its last entries or, at a live position, may lack writes from before the freeze.
         if record.position < wanted.last or is_live_position(record.position):
             return error(Code.RESUME, record.position)
+        # No page carries these counters, so they are adopted, not compared.
         record = record._replace(changes=wanted.changes, removed=wanted.removed, time_ms=wanted.time_ms)
         record = record._replace(floor=wanted.floor)
         staged = summary_of(txn, shard, record)._replace(tick=wanted.tick, horizon=wanted.horizon)
         if staged != wanted:
+            # Drop the wrong copy, so that the controller can make a new one.
             restarts = restarts_of(record) + 1
             if restarts <= RESTARTS_MAX:
                 self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
             return wrong_copy(shard, staged, wanted)
         scope = scope_of(shard, record)
         sessions.finish_import(txn, scope, wanted.tick, wanted.horizon)
+        # The clocks of two groups differ, so the shard keeps its own time. It has none if no key ever had a ttl.
         ahead_ms = wanted.time_ms - now_ms if wanted.time_ms else 0
         self.put_record(txn, shard, record._replace(state=State.SERVING, position=b"", ahead_ms=ahead_ms))
         return [int(Code.OK)]

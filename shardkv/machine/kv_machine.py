@@ -316,6 +316,7 @@ class VersionedMachine:
         shards = range(self.shard_count(txn))
         for shard in shards if only is None else shards[only : only + 1]:
             record = self.record(txn, shard)
+            # A frozen shard counts, because its move may be cancelled. A repeat of the command changes nothing.
             if record.state in _DESCRIBED and record.floor < floor:
                 changes = max(record.changes, floor)
                 self.put_record(txn, shard, record._replace(changes=changes, removed=changes, floor=floor))
@@ -333,6 +334,7 @@ class VersionedMachine:
         if record.state is not _SERVING:
             return record
         recent = self._recent.get(shard)
+        # After a move or a snapshot, the remembered keys do not lead up to this record: watches would miss changes.
         if recent is None or (recent.scope, recent.last) != (scope_of(shard, record), record.changes):
             recent = self._recent[shard] = RecentKeys(scope_of(shard, record), record.changes)
         contents = self._changing[shard] = versioned.Contents(shard, record, recent)
@@ -357,6 +359,7 @@ class VersionedMachine:
         for scope, first in expiry.first_expiries(txn, starts if view is txn else {}):
             shard = int.from_bytes(scope[:2], "big")
             _, record, present = self._place(txn, shard)
+            # Rows of another incarnation are garbage, and those of a frozen or staged shard must match their summary.
             if present == scope and record.state is _SERVING:
                 first_ms = first - record.ahead_ms
                 served.append((shard, 0 if first <= record.time_ms else first_ms, first_ms))

@@ -365,6 +365,7 @@ class _Transaction:
 
     def do(self, step: Step) -> Any:
         """Do one step, and return its result. Raises `_Impossible`."""
+        # Even a result without a value takes room in the reply.
         self._result_bytes += 32
         result = self._do(step, self._cell(step.key))
         if self._result_bytes > MAX_RESULT_BYTES:
@@ -385,6 +386,7 @@ class _Transaction:
                 cell.written = False
                 return version
             case AddStep(key, amount):
+                # Redis' INCRBY is this step, and fails if the sum leaves the signed 64-bit range.
                 number = self._number(key, cell) + amount
                 if not -(1 << 63) <= number < 1 << 63:
                     raise _Impossible(Reason.SUM, key)
@@ -408,10 +410,13 @@ class _Transaction:
 
     def _expire_if(self, step: ExpireIfStep, cell: _Cell) -> int:
         """Store the step's value, if any. Set the expiry if the key exists and meets `step.only`; return 1 if so, else 0."""
+        # A value comes only from Redis' SET with EXAT or PXAT, which sets no `only`. It is stored first, so that a new key
+        # exists and gets the expiry.
         if step.value is not None:
             self._write(cell, step.value)
         new_ms = self._expires(step.ttl_ms)
         old_ms = cell.expires_ms or NEVER_MS
+        # A ttl counts from this entry, so it ends a little late, but PEXPIRETIME must return exactly the time that was set.
         # `at_ms` is the same moment by the client's clock. It counts only if that clock agrees with the group's.
         if step.at_ms is not None and abs(step.at_ms + self._contents.ahead_ms - new_ms) <= CLOCK_GAP_MS:
             new_ms = step.at_ms + self._contents.ahead_ms
@@ -433,6 +438,7 @@ class _Transaction:
         if ttl_ms is None:
             return 0
         self._time_ms = max(self._contents.time_ms, self._now_ms)
+        # At least 1, because 0 means that the key does not expire.
         return max(self._time_ms + ttl_ms, 1)
 
     def _read(self, cell: _Cell) -> list[Any] | None:
@@ -443,6 +449,7 @@ class _Transaction:
         return [cell.value, cell.version, cell.expires_ms - time_ms if cell.expires_ms else None]
 
     def _write(self, cell: _Cell, value: bytes) -> int:
+        # Only the last value is stored, so a transaction gives a key one new version, however often it writes it.
         if not cell.written:
             before = 0 if cell.old is None else version_of(b"", b"", cell.old)
             cell.version = self._contents.next_version(before)
@@ -463,6 +470,7 @@ class _Transaction:
             return 0
         text = cell.value
         digits = text[1:] if text[:1] == b"-" else text
+        # Accept what Redis' INCR does: a signed 64-bit number (at most 19 digits), without leading zeros, and not "-0".
         if not 0 < len(digits) <= 19 or not digits.isdigit() or (digits[:1] == b"0" and text != b"0"):
             raise _Impossible(Reason.NO_INTEGER, key)
         number = int(text)

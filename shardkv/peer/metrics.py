@@ -102,6 +102,7 @@ def _of_the_members(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
     followers = [Follower(*row) for row in status.get("followers", ())]
     members = sorted([leader, *followers])
     working_voters = sum(member.peer in voters and member.problem is None for member in members)
+    # Negative if the working voters are no majority any more.
     spare = failures_survived(len(voters), working_voters)
     yield "shardkv_survives_failures", "gauge", "How many more voters of its group may fail.", _one(max(0, spare))
     lags: list[Sample] = [({"member": member.peer}, member.lag) for member in members]

@@ -136,6 +136,7 @@ class Standing:
 
     def _believe(self, epoch: int) -> None:
         if epoch < max(self.epoch, self._past().epoch, self._controllers.epoch):
+            # An old leader answers every call, so the caller would never turn to another address by itself.
             self._controllers.likely_leader = self._controllers.other_than(self._controllers.likely_leader)
             raise Refused(OLDER_CONTROLLERS)
 

@@ -163,6 +163,7 @@ class KeyCalls:
 
     def _cursor(self, shard: int, start: bytes, before: int) -> int:
         """Draw a new cursor for a place. Each SCAN has its own numbers, so it cannot make another one's invalid."""
+        # Never 0, which means that the scan has ended.
         number = self._random.getrandbits(CURSOR_BITS) | 1
         self._cursors[number] = shard, start, before
         if len(self._cursors) > CURSORS:

@@ -231,6 +231,7 @@ class Connection:
             self.close()
 
     def _wait_for_client(self) -> None:
+        # A socket at its end is always readable. A stranger must not fill the memory with commands that wait.
         self._listen(WRITABLE if self._all_read or not self.known.is_set() else WRITABLE | READABLE)
 
     def _note_arriving(self) -> None:

@@ -146,6 +146,7 @@ class Job:
         try:
             key, method = key_bytes(step.key), Method.EXPIRY if isinstance(step, ExpiryStep) else Method.TTL
             ms = read_result(await self._client._read(method, [key], key), ttl_ms_of)
+            # Give the result that the step would have in a transaction. For a missing key it stays None.
             self._results[number] = ms if method is Method.EXPIRY else KeyRead(b"", 0, ms)
         except NoKey:
             pass

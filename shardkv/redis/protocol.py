@@ -144,12 +144,14 @@ class CommandReader:
             if len(data) - begin >= most:
                 raise RedisError("ERR Protocol error: too big inline request")
             return None
+        # Without the "*" of an array, the command is on a line.
         if data[begin] != 0x2A:
             # Quotes take long to read, and a stranger needs none.
             words = data[begin:end].split(None, STRANGER_WORDS - 1) if self._stranger else _typed(data[begin:end])
             self._at = end + 1
             return words
         count = _number(data, begin, end, b"*")
+        # -1 is RESP's null array, which counts as an empty command.
         if not -1 <= count <= (STRANGER_WORDS if self._stranger else SKIPPED_WORDS):
             raise RedisError("ERR Protocol error: invalid multibulk length")
         self._at = end + 1

@@ -414,6 +414,7 @@ class RedisServer:
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
         if entry is None:
             self._allow(connection, Role.READ)  # a client without a token gets NOAUTH instead
+            # The error quotes only the beginning, since a command may have megabytes.
             shown = " ".join(f"'{word[:128].decode('latin-1')}'" for word in words[:8])
             raise RedisError(f"ERR unknown command '{name.decode('latin-1'):.128}', with args beginning with: {shown}")
         self._allow(connection, entry.role)
