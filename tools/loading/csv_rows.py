@@ -193,6 +193,7 @@ class _Table:
 
     def _check_quotes(self, text: str, cells: list[str]) -> None:
         """Note quotes that were read as CSV's, but may be data."""
+        # With --quoting, the user has already said what quotes mean.
         if len(self.raw) > 1 and not self.quoting and _may_hide_rows(cells, self.header):
             self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
         if not self.may_be_plain:

@@ -84,6 +84,7 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
         return txn
 
     with suppress(*_DAMAGE):
+        # Controllers whose store is a single server (kvsrv) have no log.
         if gid == 0 and not (directory / "log").exists():
             peer.state, peer.kvsrv = opened("state", state_tables_of(0, with_log=False)), True
             assert peer.stamp is not None
@@ -116,6 +117,7 @@ def _read_log(txn: ReadTxn) -> _OldLog:
             membership = unpack_membership(loads(entry.data))
     if (reached := max(hard.log_end.index, hard.commit)) > last.index:
         raise StoreError(f"the log ends at entry {last.index}, but had reached {reached}")
+    # A recovering peer has lost entries that it had acknowledged, until its log reaches `recover_to` again.
     return _OldLog(txn, base, last, membership, hard.mode is Mode.VOTER or last >= hard.recover_to)
 
 
@@ -132,9 +134,11 @@ def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGrou
     logs = [peer.log for peer in peers if peer.log is not None]
     states = [peer for peer in peers if peer.state is not None]
     ways: list[tuple[LogId, _OldPeer, _OldLog | None]] = [(peer.applied, peer, None) for peer in states]
+    # The nameless peer is the empty state: a log that was never compacted is enough by itself.
     for peer in (*states, _OldPeer("")):
         ways += [(log.last, peer, log) for log in logs if log.follows(peer.applied)]
     for end, peer, log in sorted(ways, key=lambda way: (way[0], way[1].applied), reverse=True):
+        # An earlier turn of this loop has found its state damaged.
         if peer.name and peer.state is None:
             continue
         try:
@@ -291,6 +295,7 @@ def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastCo
     ]
     if "next" in records:
         text, request, _, begun_ms = records["next"]
+        # Configurations count from 1, so a lower number is in `pasts` already.
         if (config := _configuration(text)).num > len(pasts):
             pasts.append(PastConfig(config, request, begun_ms, time.time_ns() // 1_000_000))
     return pasts[:current], pasts[current:]
@@ -303,12 +308,18 @@ def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[Sha
     whole = [gid for gid, copy in copies.items() if copy.state in (SERVING, FROZEN)]
     owners = [config.shards[number] for config in configs]
     if not whole:
+        # Nothing is missing only if the shard has no owner, and the controllers that say so are complete.
         return OldShard(), owners[0] == NOBODY and not groups[0].doubt
+    # Both ends of a move have the same number, and the one that serves may have later writes.
     gid = max(whole, key=lambda gid: (copies[gid].num, copies[gid].state == SERVING))
     copy = copies[gid]
+    # The target may have served the shard since, and its disks cannot rule that out.
     if copy.state == FROZEN and copy.target != NOBODY and (copy.target not in groups or groups[copy.target].doubt):
         return copy, False
+    # A copy is deleted only after its move, so a later deletion means that there was a newer copy.
     moved_on = any(other.state == DELETED and other.num > copy.num for other in copies.values())
+    # A shard with keys stays with its group even if a change gives it to nobody. A copy with a higher number is newer than
+    # the controllers' disks.
     in_force = gid in owners or NOBODY in owners or copy.num > configs[0].num
     return copy, in_force and not moved_on
 

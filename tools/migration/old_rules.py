@@ -191,14 +191,14 @@ class OldMachine:
     def _move(self, tag: int, number: int, num: int, rest: list[Any]) -> None:
         """Apply a command that moves shard `number` for configuration `num`. Ignore one that does not fit its state."""
         shard = self.shards.setdefault(number, OldShard())
-        # A chunk is [the position that it follows, its encoded items].
+        # A chunk is [the position that it follows, its encoded items]. A move begins with an empty one, as a probe.
         items = array(loads(rest[1])) if tag == _CHUNK and len(rest) == 2 and rest[1] else []
         if num < shard.num:  # a late command of an earlier change
             return
         if items and items[0] <= rest[0]:  # a chunk must advance the position
             return
-        # A newer change replaces what an earlier one has left, but never a served shard. An empty shard has no chunks, so
-        # its install is the first command.
+        # A newer change replaces what an earlier one has left, but never a served shard. The first release also accepted an
+        # install without a chunk before it.
         begins_a_copy = tag in (_CHUNK, _INSTALL) and num > shard.num and shard.state != SERVING
         if begins_a_copy:
             shard = self.shards[number] = OldShard(STAGING, num)
@@ -218,8 +218,8 @@ class OldMachine:
             case [] if tag == _DELETE_SHARD and shard.state == FROZEN:
                 self.shards[number] = OldShard(DELETED, num)
             case [] if tag == _KEEP:
-                # Change `num` was to take the shard away, but it stays. Raising its number shuts out a late freeze. A
-                # frozen shard thaws only if it was to go to nobody: another group might serve it already.
+                # Change `num` was to give the shard to nobody, but it stays. Raising its number shuts out a late freeze. A
+                # shard that is frozen for another group does not thaw: that group might serve it already.
                 if shard.state == SERVING or (shard.state, shard.num, shard.target) == (FROZEN, num, NOBODY):
                     shard.state, shard.num = SERVING, num
 

@@ -199,6 +199,7 @@ class Recovery:
         # `made` was read after `routing`, and may have a later change.
         num = None if routing.next is None else routing.next.num
         running = [repair for repair in self._recoveries_among(made) if repair.num == num]
+        # A rerun may also name groups that an earlier change has recovered, which are no members any more.
         if running and set(running[0].lost) != set(self._lost) & routing.current.groups.keys():
             raise Refused(
                 f"a recovery of {listed('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
@@ -245,6 +246,7 @@ class Recovery:
         """Whether this request would take each shard that a `Repair` names from the same copy."""
         if len(text) >= api.TEXT_MAX:  # its last part may be cut off
             text = text.rpartition(";")[0]
+        # `held_in` lists the shards that the repair took from a living member. Only a survivor has a `gid`.
         if any(self._best(n).gid for n in held_in(text) if n not in self._held):
             return False  # the survivor's copy may be later than the member's was
         return all(source_of(text, n) == source_of(part([n], self._best(n).name), n) for n in named_in(text))
@@ -259,6 +261,7 @@ class Recovery:
             copies = [(source.gid, source.shards[shard]) for source in self._sources if shard in source.shards]
             arrived = any((gid, copy.arrived) == (target, following.num) for gid, copy in copies)
             left = members[had].shards.get(shard) if had in members else None
+            # The old owner still has the copy that it froze for this move. It gets the shard back unless the move arrived.
             if left is not None and (left.state, left.num) == (State.FROZEN, following.num):
                 arrived |= any(copy.changes > left.changes for _, copy in copies)  # only the target can have changed it
                 if not arrived:
@@ -277,6 +280,7 @@ class Recovery:
 
     def _best(self, shard: int) -> Source:
         offers = [source for source in self._sources if shard in source.shards]
+        # The copy with the most changes is the last one. In a tie, a survivor wins over a backup, whose `gid` is 0.
         return max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY)
 
     def _choose(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
@@ -286,6 +290,8 @@ class Recovery:
         for shard in shards:
             best = self._best(shard)
             holder, changes = _holder(shard, members, plan.posted)
+            # Once the recovery is posted, a holder already serves the shard, which must not be copied again. Before, a
+            # member's copy is taken only if it is later than every source's.
             if holder and (plan.posted is not None or changes > best.shards.get(shard, ShardCopy(-1)).changes):
                 plan.held[shard], plan.changes[shard] = holder, changes
             elif best is not EMPTY or self._asked.empty:

@@ -167,6 +167,7 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
         found: Row = {"session": [int(client, 16), *([int(seq)] if seq else [])]}
     except ValueError as error:
         raise click.BadParameter(f"{value!r} is not CLIENT or CLIENT#SEQ, with the client in hex") from error
+    # A table shows only the first digits of a client, so a short one also matches as a prefix.
     return found | ({"client": client} if len(client) < CLIENT_DIGITS else {})
 
 
@@ -282,8 +283,10 @@ def _show_counts(counts: Counter[str], form: str) -> None:
 
 def _check_options(directory: Path, form: str, rest: Row, *, redact: bool, count: bool, stats: bool) -> None:
     """Raise `UsageError` for options of `log` that do not go together."""
+    # These forms show the stored bytes, which --redact must hide.
     if redact and (rest["in_hex"] or rest["raw"] or form == "diag"):
         raise click.UsageError("--redact does not go with --hex, --raw and --format diag")
+    # The user's class is loaded here, not in a running peer.
     if rest["machine"] is not None and (is_address(directory) or ":" not in rest["machine"]):
         raise click.UsageError("--machine is MODULE:CLASS, and needs the peer's directory")
     if rest["outcomes"] and (redact or count or rest["raw"] or rest["machine"] or form == "diag"):
@@ -359,6 +362,7 @@ def _cluster_log(
         raise click.UsageError("--format diag needs the directory of a peer")
     whole, screen = ClusterLog(found, gid), Screen(whole=wanted["in_hex"] or wanted["raw"])
     read_as = "jsonl" if "json" in form else "brief"
+    # --last and --limit count the entries of all groups together, so they are applied after the merge.
     rows: Iterable[Row] = whole.entries(read_as, wanted | {"limit": None}, partial(_as_text, form))
 
     def lines() -> Iterator[str]:
@@ -406,6 +410,7 @@ def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]
         yield screen.text(block["text"])
     if not begun and peer.head is not None and (base := peer.head.base.index):
         yield f"-- entries up to {base} may be compacted"
+    # `stored_commit` is checked first, because `committed` may have to read the other peers' disks.
     if peer.head is not None and last > peer.stored_commit and last > peer.committed:
         if peer.rest_is_lost:
             yield screen.text(

@@ -103,6 +103,7 @@ def _renewed(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
     """The group with incarnations above its own and above `known`. They are drawn from a wide range, because the file may be
     from before another renewal, which has drawn from the same one."""
     last = max((*old.incarnations, *known))
+    # Take only a part of the range, because later renewals need still greater incarnations.
     room = (MAX_INCARNATION - last) // 16
     if room < MARGIN:
         raise ClusterError(f"the controllers have no greater incarnations than {last}")
@@ -218,6 +219,7 @@ def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tu
         raise WrongCall(f"--ctrl: {min(taken)} is the address of another peer")
     if len(addresses) == len(old.addresses):
         return replace(old, addresses=addresses)
+    # These incarnations are placeholders: `_renewed` draws the real ones.
     return GroupSpec(addresses, old.incarnations[:1] * len(addresses))
 
 

@@ -214,7 +214,8 @@ def _with_peers(told: Situation, health: Health, old: Mapping[str, PeerStatus]) 
     controllers_have_run = any(row["commit"] and row["incarnation"] in told.unstarted for row in answering)
     return replace(
         told,
-        # Served shards prove that there was a configuration. For a local cluster, `up` records that in `cluster.toml`.
+        # Served shards show that there was a configuration. Not so in a local cluster: `up --from` installs shards before
+        # the first one. There `told` has the answer from `cluster.toml`.
         has_a_past=told.has_a_past or (bool(serving_groups) and not told.local),
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),

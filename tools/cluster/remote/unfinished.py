@@ -307,6 +307,7 @@ def _blocked(now: Situation, gid: int) -> str:
 def _target(now: Situation) -> tuple[int, list[str]]:
     """The group that takes the shards if no member is left, and the command that makes it."""
     if spare := now.groups - now.members - now.retired - {0}:
+        # Prefer a group with a leader, which need not be started first.
         return min(spare & now.leading or spare), []
     gid = max(now.highest, *now.groups, *now.members, *now.retired) + 1
     add = command("shardkv group add", gid, address=",".join([NEW_ADDRESS] * 3), dir=now.folder)

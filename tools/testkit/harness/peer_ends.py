@@ -59,8 +59,9 @@ def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], s
         last = {event["event"]: event for event in run.events}
         time_ms = int(run.events[-1].get("time", 0))
         # A peer logs "failpoint" before a planned crash, "error" before it exits with a message, and "stopped" at a clean
-        # end. A traceback is not the cause if the peer then stopped cleanly, or lived until the test killed it. But a
-        # stop by the test runs the peer's shutdown, in which a bug can still strike.
+        # end. It also logs tracebacks of tasks whose failure it survives. So a traceback is not the cause if the peer then
+        # stopped cleanly, or lived until the test killed it. But a stop by the test runs the peer's shutdown, in which a
+        # bug can still strike.
         if "failpoint" in last:
             yield PeerEnd(time_ms, process.name, crashed_at(last["failpoint"]["point"]), is_planned=True)
         elif (text := _traceback(run)) and ordered_end in ("", STOPPED) and "stopped" not in last:
@@ -95,6 +96,7 @@ def _runs(log: bytes) -> list[_Run]:
     offset = 0
     for line in log.splitlines(keepends=True):
         kind = (event := _event(line) or {}).get("event")
+        # This is the first event that each process logs.
         if kind == "imported":
             runs.append(_Run(runs[-1].upto if runs else -1, offset, [], []))
         if runs and kind is None:

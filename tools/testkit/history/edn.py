@@ -88,6 +88,7 @@ def _collection(opened: str, items: list[Any]) -> Any:
     if len(items) % 2:
         raise ValueError("a map has a key without a value")
     keys = [frozen(key) for key in items[::2]]
+    # Clojure prints {:db/code 1} as #:db{:code 1}.
     if space := opened.strip("#:{ \t\r\n"):
         keys = [f"{space}/{key}" if isinstance(key, str) and "/" not in key else key for key in keys]
     return dict(zip(keys, items[1::2], strict=True))

@@ -389,6 +389,7 @@ def _count(row: dict[str, Any], name: str) -> int | None:
 def _bytes(row: dict[str, Any], name: str) -> bytes | None:
     found = row.get(name)
     if (digits := row.get(f"{name}_hex")) is not None:
+        # "?" makes another type fail like bad digits, with the `ValueError` that callers report.
         data = bytes.fromhex(digits if isinstance(digits, str) else "?")
         if found is not None and str(found).encode() != data:
             raise BadHistory(f"{name} and {name}_hex differ")

@@ -103,6 +103,8 @@ def _left_out(ops: list[Op], model: Model) -> list[str]:
 def _used_whole(op: Op, model: Model) -> Op:
     if not is_ours(model):
         return op
+    # A value hides no result if it repeats the answer, or is 0 or "" beside one: some programs write all fields of a
+    # struct.
     if op.op in model._without_value and op.value not in (None, op.answer) and (op.value or op.answer is NOT_TOLD):
         raise BadHistory(f"a {op.op} takes no value, so that would not be checked: put what it returned into answer")
     return model._from_file(op)

@@ -183,6 +183,7 @@ class _Names:
 def _times(events: Sequence[Event]) -> Iterator[float]:
     """Yield the events' times in seconds. Their order breaks ties, and replaces all times if one event has none."""
     times: list[Any] = [event.get("time") for event in events]
+    # Jepsen counts nanoseconds. The bound excludes NaN, infinity and integers that no float can hold.
     if not all(type(time) in (int, float) and abs(time) < 1e30 for time in times):
         yield from map(float, range(1, len(events) + 1))
     elif all(one <= other for one, other in pairwise(times)):
@@ -190,4 +191,5 @@ def _times(events: Sequence[Event]) -> Iterator[float]:
         for time in times:
             yield (last := max(time / 1e9, math.nextafter(last, FOREVER)))
     else:
+        # The file is not sorted by time, so its order cannot break ties.
         yield from (time / 1e9 for time in times)

@@ -292,6 +292,7 @@ class VersionedModel(Model):
 
 def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
     """Add the version that a put gave, if its condition or a read tells it."""
+    # A put with version 0 creates the key, which may then get any greater version.
     told = [put.now, put.version + 1 if put.version and not jumps else None, *(get.now for get in read)]
     return replace(put, now=next((version for version in told if version is not None), None))
 
@@ -330,6 +331,7 @@ def _known(state: State, version: int | None) -> State:
 def effect(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     """Return the state after a put or delete that takes effect, or `IMPOSSIBLE` if its condition does not hold."""
     if op.op == "delete":
+        # Remember the removed version, which the next put must exceed. `state.version` may be only a lower bound.
         return State(None, op.version or op.now or state.version) if state.may_be(op.version) else IMPOSSIBLE
     if state.value is None:
         return IMPOSSIBLE if op.version else State(op.value, state.version + 1, exact=False)
@@ -353,6 +355,7 @@ class _Wanted:
         if op.result == "no key":
             self.gone = True
         elif op.result == "mismatch" or op.op == "delete":
+            # If neither the reply nor the condition names a version, one more write may help.
             self.versions.append(next((v for v in (op.now, op.version) if v), state.version + 1))
         elif op.version is not None:
             self.versions.append(op.version)

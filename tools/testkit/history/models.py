@@ -111,11 +111,13 @@ class RegisterModel(Model):
             elif op.op == "cas":
                 writers[op.value[1]] += 1
                 expected = op.value[0]
+                # Only a cas that succeeded has certainly seen the value that it expected.
                 seen_at = op.end if op.result == "ok" and op.answer is not False else FOREVER
                 first_seen[expected] = min(first_seen.get(expected, FOREVER), seen_at)
             elif op.result == "ok" and op.answer is not NOT_TOLD:
                 first_seen[op.answer] = min(first_seen.get(op.answer, FOREVER), op.end)
             elif op.happened and op.answer is not NOT_TOLD:
+                # The servers' logs tell what this read found, but not when.
                 first_seen.setdefault(op.answer, FOREVER)
         return writers, first_seen
 
@@ -234,6 +236,7 @@ class SetModel(Model):
                 first_seen |= dict.fromkeys(_ones(encoded.answer & ~seen), op.end)
                 seen |= encoded.answer
             elif op.op == "read" and op.happened and op.answer is not NOT_TOLD:
+                # The servers' logs tell what this read found, but not when, so it sets no time in `first_seen`.
                 encoded = replace(op, result="ok", end=FOREVER, answer=self._state(op.answer or ()))
             pairs.append((encoded, op))
         return pairs, first_seen
@@ -342,6 +345,7 @@ def _known_enqueues(plain: Sorted, added: Counter[Any], removed_by: Mapping[Any,
         elif not may_leave_unseen and added[op.value] == 1:
             stays.append(Stay(op, told, FOREVER, FOREVER))  # no dequeue can have taken it
         else:
+            # Nobody knows when its value left, so it is tried after those whose order is known.
             others.append(Known(op, told, rank=FOREVER))
     return stays, others
 
@@ -359,6 +363,7 @@ def _unknown_enqueues(
                 done = replace(op, result="ok", end=max(op.start, dequeue.end))
                 stays.append(Stay(done, op, dequeue.start, dequeue.end))
             elif added[op.value] > 1:
+                # A dequeue may have got this value from either enqueue.
                 classes.append([op])
             else:
                 unseen.append(op)
@@ -412,6 +417,7 @@ def _dequeues_possible(stays: Sequence[Stay], added: Mapping[Any, int], left: Ma
         if op.answer is None:
             before = bisect_left(there, (op.start,))
             return not before or until[before - 1] <= op.end
+        # A repeated or initial value has no single enqueue to compare with. The search decides.
         if added[op.answer] != 1 or op.answer not in came:
             return added[op.answer] > 0
         return left.get(op.answer) is op and came[op.answer].start <= op.end

@@ -222,6 +222,7 @@ class Model:
         A model may also compare that by itself: then it answers nothing, and refuses another value.
         """
         if answer is None or answer is True:
+            # Try a wrong value. If the model accepts that too, it compares nothing, and `answer` is its real answer.
             return self.apply(state, replace(op, value=op.value + b"?")) is None
         return bool(op.value == (answer if isinstance(answer, bytes) else str(answer).encode()))
 
@@ -572,6 +573,7 @@ class Conflict:
 
     def _weaker(self, op: Op) -> Op | None:
         """Take back the answer of `op`, which makes it unknown. Return None if it cannot have had an effect."""
+        # The other results are refusals. "failed" is an answer like "ok": without it, the operation may have happened.
         if op.op in self.model.reads or op.result not in ("ok", "maybe", "failed"):
             return None
         return replace(op, version=None, end=FOREVER, result="maybe", answer=NOT_TOLD, now=None, happened=None)

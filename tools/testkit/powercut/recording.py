@@ -555,6 +555,7 @@ class _Watcher:
         if "at" not in call.name:
             return self._path(call, 0), self._path(call, 1)
         _, second = call.arguments.split('", ', 1)
+        # In linkat(2), AT_SYMLINK_FOLLOW applies only to the first path.
         return self._path(call), self._path(replace(call, arguments=second.replace("AT_SYMLINK_FOLLOW", "")))
 
     def _on_link(self, call: Call) -> list[Action]:

@@ -299,6 +299,7 @@ class World:
 
     def _fault_targets(self, hosts: Iterable[Host | str], kinds: Sequence[str]) -> list[str]:
         """Return the names from which each fault draws its host, repeated to weight them. Raise `ValueError` if none."""
+        # A single name must not be split into its letters.
         chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
         # The test's own host cannot go down, but its connections can break.
         may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)

@@ -47,6 +47,7 @@ def _by_row(moments: Moments, real: Method, cursor: Any, sql: str, rows: Any, /)
     def until_the_cut() -> Iterator[Any]:
         nonlocal where
         for number, row in enumerate(rows, 1):
+            # The point before the first row is that of the call itself.
             if number > 1 and not cursor.connection.in_transaction:
                 if where := moments.is_cut(f"in executemany of SQLite, before row {number}"):
                     return
@@ -67,6 +68,7 @@ def _by_statement(moments: Moments, real: Method, cursor: Any, script: Any, /) -
     connection, commits = cursor.connection, cursor.connection.in_transaction
     _whole(moments, real, cursor, "")  # it commits an open transaction
     for number, statement in enumerate(_statements(script), 1):
+        # The call's own point covers the first statement, unless a commit has come in between.
         if (number > 1 or commits) and (not connection.in_transaction or MAY_COMMIT.search(statement)):
             moments.about_to(f"in executescript of SQLite, before statement {number}")
         moments.log(f"SQLite: {_short(statement)}")
@@ -154,10 +156,13 @@ def _note_connection(host: HostFiles, owner: Any, sql: object = "", *args: objec
         if writes:
             with suppress(sqlite3.Error):  # of a script, the keywords are all that is known
                 steps = real_execute(sqlite3.Cursor(connection), f"EXPLAIN {sql}", *args).fetchall()
+                # The opcode Transaction has the database's number, and then whether it writes. Its name is bytes if the
+                # connection's `text_factory` says so.
                 writes = any(
                     step[1] in ("Transaction", b"Transaction") and step[2] != TEMP and step[3] for step in steps
                 )
         file = pragma(connection, "database_list")[0][2] if writes else ""
+        # `folder` is None for a file outside of all simulated disks.
         _uses_foreign(host, "SQLite", file if place_of(host, file).folder is None else "")
 
 

@@ -209,6 +209,8 @@ class Sweep:
         return ""
 
     def _bound(self) -> int:
+        # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most` asks
+        # for a short sweep.
         least = RUNS if self.most is None else min(RUNS, RUNS_PER_POINT * self.most)
         points = max(len(stage.chosen) for stage in self._stages)
         return self.runs or len(self._stages) * max(least, RUNS_PER_POINT * points)
@@ -346,6 +348,7 @@ class Sweep:
 
     def _kinds_left_out(self) -> list[str]:
         """Return a remark on the kinds that a reader could expect in a group that the test has named."""
+        # No group includes these kinds, not even "all".
         left_out = [kind for kind in ONLY_BY_NAME if kind not in self.kinds]
         names_a_group = "all" in self.kinds or "connections" in self.kinds
         return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
