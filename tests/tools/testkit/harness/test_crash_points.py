@@ -67,7 +67,7 @@ async def the_verbs(cluster: Cluster) -> None:
     assert await cluster.leader(0) == ONLY
     for name, point, options, text in (
         (ONLY, "move.freeze.don", {}, "no point 'move.freeze.don': did you mean move.freeze.done"),
-        ("server-0-1", "reply", {}, "no peer 'server-0-1': the peers are server-0-0, server-1-0, server-2-0$"),
+        ("server-0-2", "reply", {}, "no peer 'server-0-2': the peers are server-0-0, server-1-0, server-2-0$"),
         (ONLY, "reply", {"occurrence": 0}, "occurrence=0: it must be"),
         (
             ONLY,
