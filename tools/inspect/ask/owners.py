@@ -68,10 +68,9 @@ def _was_read(gid: int, groups: Mapping[int, GroupDisks]) -> bool:
 def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int | None) -> ShardAt | Missing:
     """Return a copy that shows no move, unless the shard may have gone to a group that could not be read."""
     holder = groups[copy.gid]
-    # Its disks may lack a move, unless they have a commit after the time (`passed`), or half of its voters were read.
-    holder_may_lag = holder.found and not holder.found.passed and not holder.sees_every_commit
     # Without an owner from the controllers, only the other groups can reveal a move.
-    if owner is None or holder_may_lag:
+    # The holder's disks may lack one too, unless they have a later commit (`passed`), or half of its voters were read.
+    if owner is None or (holder.found and not holder.found.passed and not holder.sees_every_commit):
         for gid, group in groups.items():
             knows_later_change = any(disk.nums.get(copy.shard, 0) > copy.num for disk in group.disks.values())
             if knows_later_change and not _was_read(gid, groups):  # nothing dates that move
