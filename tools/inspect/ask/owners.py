@@ -72,8 +72,10 @@ def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int
     # The holder's disks may lack one too, unless they have a later commit (`passed`), or half of its voters were read.
     if owner is None or (holder.found and not holder.found.passed and not holder.sees_every_commit):
         for gid, group in groups.items():
+            if _was_read(gid, groups):
+                continue
             knows_later_change = any(disk.nums.get(copy.shard, 0) > copy.num for disk in group.disks.values())
-            if knows_later_change and not _was_read(gid, groups):  # nothing dates that move
+            if knows_later_change:  # nothing dates that move
                 return Missing(gid)
     return copy
 
