@@ -1,6 +1,7 @@
-"""The CPU time of a command with all its descendants: `python cpu_time.py COMMAND...` prints the seconds.
+"""The CPU time of a command with all its descendants.
 
-`time` misses the processes that nobody waits for, such as the readers of `inspect`. This program adopts them.
+`time` misses the processes that nobody waits for, such as the readers of `inspect`. So `cpu_seconds` runs the command
+under this file, which adopts them.
 """
 
 import ctypes
@@ -11,14 +12,35 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 PR_SET_CHILD_SUBREAPER = 36
+
+# Linux discards the CPU time of a child whose parent ignores SIGCHLD, as our fork servers do. So they reap it instead.
+SITECUSTOMIZE = """
+import os, signal
+
+def reap(*_):
+    try:
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    except ChildProcessError:
+        pass
+
+def set_handler(number, handler, real=signal.signal):
+    return real(number, reap if (number, handler) == (signal.SIGCHLD, signal.SIG_IGN) else handler)
+
+signal.signal = set_handler
+"""
 
 
 def cpu_seconds(command: Sequence[object], cwd: Path) -> float:
     """Run a command that must succeed, and return the CPU time of all its processes once they have ended."""
     line = [sys.executable, "-P", __file__, *map(str, command)]
-    return float(subprocess.run(line, cwd=cwd, stdout=subprocess.PIPE, check=True).stdout)
+    with TemporaryDirectory() as site:
+        Path(site, "sitecustomize.py").write_text(SITECUSTOMIZE)
+        environment = os.environ | {"PYTHONPATH": site}
+        return float(subprocess.run(line, cwd=cwd, env=environment, stdout=subprocess.PIPE, check=True).stdout)
 
 
 def main(command: list[str]) -> None:

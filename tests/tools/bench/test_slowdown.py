@@ -16,10 +16,18 @@ if not os.fork():
     while time.process_time() < 0.2:
         pass
 """
+BUSY_IGNORED_CHILD = f"""
+import contextlib, signal
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+{BUSY_ORPHAN}
+with contextlib.suppress(ChildProcessError):
+    os.wait()
+"""
 
 
-def test_a_process_that_nobody_waits_for_is_counted(tmp_path):
-    assert cpu_seconds([sys.executable, "-c", BUSY_ORPHAN], tmp_path) >= 0.2
+@pytest.mark.parametrize("program", [BUSY_ORPHAN, BUSY_IGNORED_CHILD], ids=["orphan", "ignored"])
+def test_a_process_that_nobody_waits_for_is_counted(tmp_path, program):
+    assert cpu_seconds([sys.executable, "-c", program], tmp_path) >= 0.2
 
 
 def test_a_command_that_fails_has_no_figure(tmp_path):
