@@ -23,7 +23,8 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
 from tests.reference.pages import api_source
-from tests.support.pages import ROOT, SAVED, Shell, commands, not_printed, parse
+from tests.support import samples
+from tests.support.pages import ROOT, SAVED, Shell, commands, parse
 
 PAGES = {page.name: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").rglob("*.md"))}
 BLOCK = re.compile(r"^```(\S*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -57,8 +58,11 @@ OWN_ADDRESSES = (
 )
 """Pages that make a cluster at addresses which they name. It gets ports that are free."""
 
-COMPARED = ("quorum-loss.md", "using-it.md")
-"""Pages on real peers whose sample outputs are compared with what the commands print."""
+COMPARED = {
+    "quorum-loss.md": samples.RUN,
+    "using-it.md": samples.RUN,
+}
+"""Pages whose blocks of text are compared with the output of the commands before them, and what varies in that output."""
 
 NOT_RUN = {
     "minutes or hours; tests/tools/chaos runs short campaigns": (
@@ -203,9 +207,8 @@ def test_a_story_is_true(story: str, tmp_path: Path, monkeypatch: pytest.MonkeyP
         if kind == "sh":
             said = "".join(output(line) for line in lines)
             continue
-        for line in lines:
-            assert comparable(line) in comparable(said), f"not said: {line}\n{said}"
-            checked += 1
+        samples.assert_is_excerpt(body, said, samples.CODE)
+        checked += len(lines)
     assert checked >= 3
 
 
@@ -215,11 +218,6 @@ def output(line: str) -> str:
     done = CliRunner().invoke(cli, arguments)
     assert done.exit_code in (0, 1), f"{line}: {done.output}"
     return done.output
-
-
-def comparable(text: str) -> str:
-    """Without the widths of columns, and without hashes and parts of a second: any change of the code changes those."""
-    return re.sub(r"\b[0-9a-f]{6,}\b|\.\d{3}\b", "*", re.sub(r"\s+", " ", text))
 
 
 # --- the others --------------------------------------------------------------------------------------------------------
@@ -234,9 +232,12 @@ def run_page(page: str, shell: Shell) -> None:
     for block in BLOCK.finditer(PARTS[page]):
         if name := SAVED_AS.search(PARTS[page][: block.start()]):
             (shell.folder / name[1]).write_text(block[2])
+        if block[1] == "sh":
+            printed = ""
         for command, code in islice(typed, len(list(in_block(block[1], block[2])))):
             printed += shell.run(command if page in OWN_ADDRESSES else on_this_machine(command, shell.folder), code)
-    assert page not in COMPARED or not_printed(PARTS[page], printed) == []
+        if block[1] == "text" and page in COMPARED:
+            samples.assert_is_excerpt(block[2], printed, COMPARED[page])
 
 
 def with_free_ports(lines: Sequence[str]) -> list[str]:

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.measure import demo_picture
-from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, not_printed, typed
+from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, typed
+from tests.support.samples import RUN, assert_is_excerpt
 from tests.tools.installed import copy_without_links
 
 pytestmark = pytest.mark.real_starts
@@ -49,7 +50,8 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
         printed = shell.run("shardkv demo --peers 3")
         for line in lines:
             printed += shell.run(line, code=int("verdict.html" in line or "test_orders" in line))
-        assert not_printed(page, printed) == []
+        for sample in blocks(page, "text"):
+            assert_is_excerpt(sample, printed, RUN)
         assert "server-1-2" in (tmp_path / "verdict.html").read_text()
     finally:
         shell.end()
@@ -75,11 +77,6 @@ def test_its_commit_survives_with_the_setting_that_it_names(tmp_path: Path) -> N
     test = saved("test_orders.py").replace("return db.", f"db.execute({setting!r})\n        return db.")
     (tmp_path / "test_orders.py").write_text(test)
     assert "1 passed" in shell_in(tmp_path).run("pytest test_orders.py")
-
-
-def test_a_sample_output_that_was_not_printed_is_found() -> None:
-    page = "```text\n...\n3 peers  started ...\nall is well\n```"
-    assert not_printed(page, "12 peers started in a second\nall is lost\n") == ["all is well"]
 
 
 def test_its_public_bugs_are_in_the_lists_that_it_links() -> None:

@@ -34,20 +34,6 @@ def commands(block: str) -> list[str]:
     return [line.split("  #")[0].strip() for line in lines if line.strip() and not line.strip().startswith("#")]
 
 
-def not_printed(page: str, printed: str) -> list[str]:
-    """The lines of a page's sample outputs (its blocks of text) that are not in what its commands have printed.
-
-    In a sample, `...` marks a cut. Spaces do not count, nor do numbers, which differ from run to run.
-    """
-
-    def plain(text: str) -> str:
-        return re.sub(r"\d+", "0", re.sub(r"[ \t]+", "", text))
-
-    output = plain(printed)
-    lines = [line for block in blocks(page, "text") for line in block.splitlines()]
-    return [line for line in lines if not re.search(".*".join(map(re.escape, plain(line).split("..."))), output)]
-
-
 def words_of(line: str) -> list[str]:
     """What runs this line. A plain command needs no shell, and can then be a fork: see `tests.support.forks`."""
     return shlex.split(line) if PLAIN.fullmatch(line) else ["bash", "-c", line]

@@ -4,18 +4,35 @@ from __future__ import annotations
 
 import re
 
-TEMPORARY_PATH = re.compile(r"(?<= )/\S+")
-LIBRARY_LINE = re.compile(r"(?<=h11_impl\.py:)\d+")
-CUT = re.compile(r"E? *\.\.\.")
+MACHINE = re.compile(r"(?<= )/\S+|(?<=h11_impl\.py:)\d+")
+"""Absolute paths, and line numbers in the installed release of uvicorn."""
+CODE = re.compile(rf"{MACHINE.pattern}|\b[0-9a-f]{{6,}}\b|\.\d{{3}}\b")
+"""Also hashes and milliseconds, which any change of the code changes in a simulated run."""
+RUN = re.compile(rf"{CODE.pattern}|\d+")
+"""Also all numbers, which differ from run to run with real peers."""
+
+CUT_LINES = re.compile(r"E? *\.\.\.")
 
 
-def assert_is_excerpt(sample: str, output: str) -> None:
-    """Assert that the sample's lines follow each other in the output. Only a line `...` may stand for lines between them."""
-    lines = _stable(sample).splitlines()
-    pattern = "".join(r"(?:.*\n)*?" if CUT.fullmatch(line) else re.escape(line) + r"\n" for line in lines)
-    assert re.search(f"^{pattern}", _stable(output), re.MULTILINE), f"the page shows\n{sample}\nbut it is\n{output}"
+def assert_is_excerpt(sample: str, output: str, varies: re.Pattern[str] = MACHINE) -> None:
+    """Assert that the sample's lines follow each other in the output, apart from what `varies`.
+
+    A line `...` stands for any lines, and `...` within a line for any text in that line.
+    """
+    stable_output = _stable(output, varies)
+    pattern = "^"
+    for line in sample.splitlines():
+        if CUT_LINES.fullmatch(line):
+            pattern += r"(?:.*\n)*?"
+        else:
+            pattern += ".*".join(map(re.escape, _stable(line + "\n", varies).split("...")))
+        assert re.search(pattern, stable_output, re.MULTILINE), (
+            f"the page differs at {line!r}. It shows\n{sample}\nbut the output is\n{output}"
+        )
 
 
-def _stable(text: str) -> str:
-    """Remove what depends on the machine, or on the installed release of uvicorn."""
-    return LIBRARY_LINE.sub("N", TEMPORARY_PATH.sub("PATH", text))
+def _stable(text: str, varies: re.Pattern[str]) -> str:
+    lines = varies.sub("*", text).splitlines()
+    if varies is not MACHINE:  # the widths of columns follow their values
+        lines = [" ".join(line.split()) for line in lines]
+    return "".join(f"{line}\n" for line in lines)
