@@ -90,7 +90,7 @@ class Comparison:
         hashes = {m.id: known[at] for m in membership.voters if at in (known := self._hashes.get(m.id, {}))}
         if len(hashes) < 2 or at < self.agreed:
             return  # nothing to compare, or a later position has been judged
-        commonest, count = min(Counter(hashes.values()).items(), key=lambda item: (-item[1], item[0]))
+        commonest, count = Counter(hashes.values()).most_common(1)[0]
         if count >= membership.quorum:
             self.agreed = at
             differing = {peer: at for peer, state_hash in sorted(hashes.items()) if state_hash != commonest}

@@ -103,10 +103,10 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
     last = state.log.last.index
     if state.vote != state.me:
         raise _broken(core, f"it leads, but voted for {state.vote}")
-    if not state.electable and state.installing is None:
+    if not state.electable:
         raise _broken(core, "it leads, but is not electable")
     first_term = state.log.term_at(leader.term_start)
-    is_compacted = first_term is None and leader.term_start < state.log.base.index
+    is_compacted = leader.term_start < state.log.base.index
     if first_term != state.term and not is_compacted:
         raise _broken(core, f"its term starts at {leader.term_start}, but the log has term {first_term} there")
     if leader.progress.keys() != {peer for peer in state.membership.peers if peer != state.me}:

@@ -471,7 +471,7 @@ class Maintenance:
         if self.due is None:
             self.due = now + limits.flush_idle_s
         # Only flushed entries can be compacted, so a log over its limit calls for a flush too.
-        over = node.core.state.log.bytes > limits.log_bytes and rsm.flushing is None
+        over = node.core.state.log.bytes > limits.log_bytes
         if rsm.overlay.size_bytes > limits.flush_bytes or now >= self.due or (over and rsm.pending):
             # Background work is written with this flush. So it waits while none can begin, or the disk is full.
             if rsm.flushing is None and not rsm.writer.missing_bytes():

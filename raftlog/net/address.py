@@ -16,13 +16,13 @@ class CannotListen(OSError):
 
 def parse_address(text: str) -> Address:
     """Split `host:port` or `[IPv6]:port`. Raises `ValueError`, which says what is wrong."""
-    host, colon, port = text.rpartition(":")
+    host, _, port = text.rpartition(":")
     text = without_tokens(text)  # for the errors: it may be a URL with a password
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
         raise ValueError(f"{text!r:.80} is ambiguous: write an IPv6 address as [address]:port")
-    if not colon or not host or not host.isprintable() or " " in host:
+    if not host or not host.isprintable() or " " in host:
         raise ValueError(f"{text!r:.80} is not host:port")
     # `int` alone would accept signs, spaces and other scripts' digits, and has an error of its own for very long numbers.
     is_short_number = port.isascii() and port.isdecimal() and len(port) <= 5

@@ -160,7 +160,7 @@ def decode_hello(body: bytes) -> Hello:
     are_bytes_valid = all(type(value) is bytes for value in (cluster, token, nonce))
     if not (are_numbers_valid and are_bytes_valid):
         raise FrameError("no handshake: a field has the wrong type or range")
-    if kind not in (1, 2):
+    if kind not in (Kind.PEER, Kind.CLIENT):
         raise FrameError(f"no handshake: unknown kind of connection {kind}")
     if gid is None and kind == Kind.PEER:
         raise FrameError("no handshake: a peer names its group")
