@@ -335,15 +335,17 @@ def unpack_membership(value: Any) -> Membership:
         return tuple(decoded)
 
     # The full form is [voters, learners, level, next id, additions]. Each of the last three exists only from some level
-    # on, and the last two are written only if they are needed.
+    # on, and the last two are written only if they are needed. Above `LEVEL` their meaning is not known.
     level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
     has_additions = features.RECORDED_REQUESTS <= level <= LEVEL and len(value) == 5
     numbered = has_additions or (features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4)
     additions = tuple(map(_addition, array(value[4]))) if has_additions else ()
     plain_length = 3 if level >= features.STORED_LEVELS else 2
     # An unknown level must decode, so that the caller can ask for a newer program instead of reporting damage.
+    # If it is `numbered`, its length is checked already.
     voters, learners = array(value, None if level > LEVEL or numbered else plain_length)[:2]
     try:
+        # With 0 for the next id, `Membership` takes the one after its highest member.
         return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0, additions)
     except CodecError:
         raise  # it is a `ValueError` too, and has its text already

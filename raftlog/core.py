@@ -101,7 +101,7 @@ class RaftCore:
                 # Once a save is slow, each heartbeat checks it.
                 if saving_since is not None and state.now < saving_since + state.config.storage_slow_s:
                     due = min(due, saving_since + state.config.storage_slow_s)
-                if leader.transfer_to is not None:
+                if leader.transfer_to is not None:  # `transfer_until` keeps its value after a hand-over has failed
                     due = min(due, leader.transfer_until)
             # `on_time` ignores the timers of a peer that may not campaign, so they would be due again and again.
             case Follower():
@@ -122,6 +122,7 @@ class RaftCore:
         state.at(now)
         saving_since = state.durability.in_flight_since
         if saving_since is not None:  # rule 6
+            # A save that hangs stays in flight, but the disk is given up only once.
             if now >= saving_since + state.config.storage_stall_s and not state.stalled:
                 state.mark("storage stalled")
                 self.storage_failed()
@@ -171,6 +172,7 @@ class RaftCore:
             state.follow(None, now)
 
     def _check_quorum(self, now: float) -> None:
+        """Step down if this peer leads and hears no majority, so that its clients look for another leader."""
         state = self.state
         if not isinstance(state.role, Leader):
             return
@@ -284,6 +286,7 @@ class RaftCore:
             case TransferNow():
                 # A successor must be electable and have a state. Just after a restart (`quiet_until`) it votes for nobody,
                 # not even itself, because it may have forgotten a leader that holds a lease.
+                # The test of the role is defensive: only the leader of this term sends this message.
                 if state.may_lead and now >= state.quiet_until and not isinstance(state.role, Leader):
                     state.mark("transfer received")
                     state.last_leader = (state.term, sender)
@@ -469,6 +472,7 @@ class RaftCore:
             if promise.envelope is not None:
                 state.outbox.append(promise.envelope)
             # A promise without a message is this peer's vote for itself, which counts only now that it is durable.
+            # That election may have ended meanwhile, and the vote must not count in a later pre-vote.
             elif isinstance(state.role, Candidate) and not state.role.pre:
                 state.role.votes[state.me] = True
                 if election.won(state):

@@ -116,6 +116,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     """
     up_to_date = message.last >= state.log.last
     role = state.role
+    # Only a pre-vote is put off. A real request follows a won pre-vote or a hand-over, and has ended the old term.
     if message.pre and isinstance(role, Follower) and now < role.idle_until:
         # The leader is silent because the group is idle. Ask it first; the candidate asks again after `heartbeat_s`.
         end_idle(state, role, now)
@@ -128,7 +129,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if message.pre:
         # A pre-vote binds nobody, so an earlier vote does not matter, and the reply waits for no save.
         grant = (
-            message.term > state.term
+            message.term > state.term  # otherwise the term that it wants to begin has begun already
             and up_to_date
             and state.may_vote
             and not sticky(state, now)
@@ -142,7 +143,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     # A candidate whose reply was lost asks again, and gets the same vote.
     free = state.vote is None or state.vote == sender
     grant = (
-        message.term == state.term
+        message.term == state.term  # defensive: `RaftCore.step` also refuses older terms
         and free
         and up_to_date
         and state.may_vote
@@ -153,11 +154,11 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if not grant:
         state.send(sender, VoteReply(state.term, False))
         return
-    if state.vote is None:
+    if state.vote is None:  # a repeated vote needs no further save
         state.vote = sender
         state.durability.hard_changed()
         state.note("vote", sender)
-    if isinstance(state.role, Candidate):  # it was a pre-candidate
+    if isinstance(state.role, Candidate):  # a pre-candidate, which must not compete with the peer that it votes for
         state.follow(None, now)
     state.reset_election_timer(now)
     # The winner sets the group's time from its voters' guesses, and trusts one less that lacks entries.
@@ -176,6 +177,7 @@ def _give_way(state: CoreState, sender: PeerId, message: RequestVote, now: float
     state.loss.gives_way_until = now + state.config.heartbeat_s
     role = state.role
     is_later = (state.log.last, -state.me) < (message.last, -sender)
+    # Without a dead leader there are no turns. A real candidate has voted for itself, and cannot take that back.
     if state.loss.lost and isinstance(role, Candidate) and role.pre and is_later:
         state.mark("pre-vote withdrawn")
         state.follow(None, now)
@@ -185,6 +187,7 @@ def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: flo
     """Count a voter's reply to this peer's request for a vote or a pre-vote. Return True if this peer has won with it."""
     role = state.role
     # Only a real vote carries the voter's clocks, from which the winner sets the group's time.
+    # The test of the term is defensive: `RaftCore.step` passes on no real vote of another term.
     if message.granted and not message.pre and message.term == state.term:
         own_ms = state.guess_ms()
         # 0 means that the voter has not heard the group's time lately.

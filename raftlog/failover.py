@@ -62,7 +62,8 @@ def _plan_turn(state: CoreState, now: float) -> None:
     """If a majority has lost the leader, set the time of this peer's pre-vote. A peer without a state takes no turn,
     because others can serve clients."""
     loss = state.loss
-    # Others' reports are not enough: this peer must have lost the leader too, and know that it used no lease.
+    # Others' reports are not enough: this peer must have lost the leader too. Then `without_lease` names that leader; its
+    # test is only for the type checker.
     if not loss.lost or loss.without_lease is None or not _would_vote(state, now) or state.needs_snapshot:
         return
     term, leader = loss.without_lease
@@ -70,6 +71,7 @@ def _plan_turn(state: CoreState, now: float) -> None:
         return  # the loss was in an earlier term
     others = [voter.id for voter in state.membership.voters if voter.id not in (state.me, leader)]
     since = now - state.config.election_min_s  # the sender of an older report may have heard the leader again
+    # Reports are never deleted, so some are of earlier terms. And a sender may be no voter in this peer's membership.
     log_ends = {
         peer: report.last
         for peer, report in loss.reports.items()

@@ -63,7 +63,7 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
     prev, entries = message.prev, message.entries
     if prev.index < state.log.base.index:  # compacted here, so committed: only entries after the base can be new
         skip = min(state.log.base.index - prev.index, len(entries))
-        prev = entries[skip - 1].id if skip else prev
+        prev = entries[skip - 1].id if skip else prev  # an append may have no entries
         entries = entries[skip:]
         # The whole message lies before the base, where no term is left to compare.
         if prev.index < state.log.base.index:
@@ -83,6 +83,7 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
             _refuse(state, sender, message, state.log.first_index_of_term(prev.index, state.commit), term)
         return
     # A leader that went back in time may have given other entries the positions that this log has already.
+    # The usual append begins at the end of this log, and has nothing to be compared with.
     if prev.index < state.log.last.index and rollback.contradicts(state, sender, entries, now):
         return
     _take(state, entries)
@@ -120,7 +121,7 @@ def _refuse(state: CoreState, sender: PeerId, message: AppendEntries, hint: int,
     )
     if message.entries:
         state.send(sender, reply)
-    else:  # a promise, because the leader forgets its proof
+    else:  # the leader then forgets what was acknowledged, so this peer must first have saved that it went back
         state.promise(sender, reply)
 
 
@@ -137,7 +138,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     role = hear(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
     state.keep_from = message.keep_from
     # `needed` says that the group has no majority without this peer (see `rollback`). Below that level no leader sets it,
-    # so False would mean nothing.
+    # so False would mean nothing. True always counts, because an old copy may not know the present level.
     if message.needed or state.committed_level >= features.NEEDED_PEERS:
         role.needed = message.needed
     # Only a leader without a lease may be replaced without a timeout when it dies (see `failover`).
@@ -147,8 +148,8 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     if message.time_ms:
         state.hear_time(message.time_ms)
     last = state.log.last
-    # This peer has acknowledged `commit`, so a shorter log proves that its disk is an old copy.
-    # In the other modes the peer does not vote or count anyway.
+    # This peer has acknowledged `commit`, so a shorter log proves that its disk is an old copy. In the other modes it
+    # proves nothing: the peer may have cut damaged entries, or have a new disk.
     if message.commit > last.index and state.mode is Mode.VOTER:
         rollback.go_back(state)
     # While a snapshot replaces the log, nothing in that log is newly committed.

@@ -50,6 +50,7 @@ def refusal(committed: Membership, latest: Membership, sender: Sender, *, reques
     # An uncommitted removal does not count, because it may still be truncated.
     if committed.has_removed(sender.id):
         return f"peer {sender.id} is no member of this group"
+    # None if the receiver does not know the sender as a member yet. A lowest incarnation of 0 then accepts any disk.
     agreed = committed.incarnation_of(sender.id)
     added = latest.addition_of(sender.id)
     if not latest.voters:  # the receiver has no log yet
@@ -61,6 +62,7 @@ def refusal(committed: Membership, latest: Membership, sender: Sender, *, reques
         # proves that the addition is committed, even if the receiver has not heard so.
         lowest = 0
     else:
+        # `latest` lacks a sender whose removal is not committed, and `agreed` still holds for it.
         lowest = latest.incarnation_of(sender.id) or agreed or 0  # rule 1: an uncommitted one counts too
     if sender.incarnation < lowest:
         return f"peer {sender.id} has incarnation {sender.incarnation}; the membership says {lowest}"

@@ -100,7 +100,7 @@ class Comparison:
             # A majority settles an earlier disagreement, but says nothing about a later one.
             if self.undecided is not None and self.undecided <= at:
                 self.undecided = None
-        elif count < len(hashes):
+        elif count < len(hashes):  # otherwise they are equal, and only too few have come
             self.undecided = at  # without a majority nobody is blamed
 
 

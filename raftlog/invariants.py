@@ -131,11 +131,12 @@ def _check_change(core: RaftCore, state: CoreState, leader: Leader) -> None:
     since = state.log.membership_since
     old, new = state.log.membership_at(since - 1), state.membership
     if not old.voters:
-        return
+        return  # the group's first membership has none before it
     # Its own change must wait until the one before and an entry of its term are committed. An inherited one is not its
     # doing.
     if since > leader.term_start and (state.commit < leader.term_start or state.committed_membership is not old):
         raise _broken(core, f"it changes the membership at {since}, and has committed only {state.commit}")
+    # With one voter more or less, old and new majorities overlap. A new voter must have been a learner.
     if len(set(old.voting) ^ set(new.voting)) > 1 or not set(new.voting) <= set(old.peers):
         raise _broken(core, f"the voters go from {old.voting} to {new.voting} in one step")
     if new.next_id < old.next_id or any(map(old.has_removed, new.peers)):
@@ -281,7 +282,8 @@ def _check_log_step(core: RaftCore, before: Before, after: Before) -> None:
     # A truncation lowers `stable`, but never removes a committed entry.
     if after.stable < min(before.stable, before.commit.index):
         raise _broken(core, f"committed entries are no longer durable: stable fell to {after.stable}")
-    # A leader only appends within its term. Its tail also changes when entries are committed, so ask the log.
+    # Only a leader has a `tail`, and it only appends. In a later term, another leader may replace these entries. A tail
+    # also changes when entries are committed, so ask the log, unless it has compacted them.
     if before.tail and after.tail[: len(before.tail)] != before.tail and after.term <= before.term:
         for at in (entry.id for entry in before.tail):
             if at.index > log.base.index and (to := log.term_at(at.index)) != at.term:
@@ -413,6 +415,7 @@ class GroupWitness:
         seen = self._seen.get((state.me, state.boot), state.log.base.index)
         if state.commit <= seen:
             return
+        # A snapshot or a compaction may have moved the base beyond `seen`.
         for entry in state.log.slice(max(seen, state.log.base.index) + 1, state.commit, ALL_BYTES):
             known = self.committed.setdefault(entry.index, entry)
             if known != entry:
@@ -429,10 +432,12 @@ class GroupWitness:
     def _check_went_back(self, core: RaftCore) -> None:
         state = core.state
         count = (state.boot, state.times_gone_back)
+        # Only a new belief is checked: the count stays when the peer is filled again and leaves `put_back`.
         if count != self._went_back.get(state.me) and state.me not in self.put_back:
             raise _broken(core, "it believes that it went back in time, but nobody has put it back")
         self._went_back[state.me] = count
         owed = self.put_back.get(state.me)
+        # In a group of two the peer may go on voting, because each majority includes the other one.
         spare = min(len(state.membership.voters), self._voters[1]) > 2  # the group may have shrunk since the copy
         if owed is not None and spare and state.electable and state.stable_id() < owed:
             raise _broken(core, f"it knows that it went back in time, and may vote without {owed}")

@@ -599,11 +599,11 @@ def begin_transfer(state: CoreState, leader: Leader, to: PeerId, now: float) -> 
 
 
 def _maybe_transfer(state: CoreState, leader: Leader) -> None:
-    to = leader.transfer_to
+    to = leader.transfer_to  # never None here, which the type checker cannot see
     # Ask only once per heartbeat. Each heartbeat clears `transfer_asked`, because the message may be lost.
     if to is None or leader.transfer_asked:
         return
-    progress = leader.progress.get(to)
+    progress = leader.progress.get(to)  # defensive: no member is removed during a hand-over
     if progress is not None and progress.match == state.log.last.index:
         leader.transfer_asked = leader.transfer_sent = True
         state.mark("transfer sent")
@@ -721,9 +721,10 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
     # The lost disk may have voted. Only an entry that a majority commits without it makes that harmless.
     if len(membership.voters) - 1 < membership.quorum:
         return f"a group of {len(membership.voters)} has {NO_MAJORITY} {peer}: it cannot replace this peer safely"
-    # Peers shut the old disk out by its lower incarnation, and take a distant one for a member of another group.
+    # Peers shut the old disk out by its lower incarnation.
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"
+    # From this level on, they take a distant one for a peer of another group. Below it, a known id is enough.
     if membership.level >= features.MEMBER_CHANGES and not membership.is_near(incarnation):
         return f"incarnation {incarnation} is not near to that of a member"
     if not may_change_membership(state, leader):

@@ -101,8 +101,10 @@ def _with_request(members: Membership, new: Member, asked: Addition) -> Membersh
     recorded = members.addition_of(new.id)
     if recorded is not None and recorded.address != asked.address:
         return added_elsewhere(new.id, recorded.address)
+    # A repeat changes nothing. A voter may have no record: it is a first member, or was added at a lower level.
     if recorded is not None or members.is_voter(new.id):
         return members
+    # A learner without a record keeps its incarnation, which its disk may have already.
     new = Member(new.id, members.incarnation_of(new.id) or new.incarnation)
     return _against_adding(members, new) or replace(members, learners=(new,), additions=(*members.additions, asked))
 
@@ -113,14 +115,16 @@ def _with_disk(members: Membership, old: Member, asked: Addition) -> Membership 
     if not learns:
         return _against_adding(members, old) or f"peer {old.id} was not added: run `shardkv peer add`"
     if recorded is not None and recorded.disk == asked.disk:
-        return members
+        return members  # a repeat
     if members.learners != (old,):
         return f"peer {old.id} does not have incarnation {old.incarnation}: another disk was admitted"
+    # An earlier disk must be given up first, in an entry of its own. A learner without a record may have one.
     is_free = recorded is not None and recorded.disk in (0, GIVEN_UP)
     return _with_record(members, old, (recorded or asked)._replace(disk=asked.disk if is_free else GIVEN_UP))
 
 
 def _with_record(members: Membership, old: Member, record: Addition) -> Membership:
+    # Giving a disk up only bars its promotion. The next entry shuts it out.
     learner = old if record.disk == GIVEN_UP else Member(old.id, old.incarnation + 1)
     additions = (*(one for one in members.additions if one.id != old.id), record)
     return replace(members, learners=(learner,), additions=additions)

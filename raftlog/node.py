@@ -401,8 +401,8 @@ class Node:
         if not self.is_leader():
             done(NotLeader(self.leader()))
             return
-        # A lease allows a read at once. But a client's read that is not `early` may be long, and must wait for its turn. A
-        # node that stops answers no more reads from its state.
+        # A lease allows a read at once. `early` reads are short, and so are the peer's own, which have no `caller`. Any
+        # other may be a long scan, and must wait for its turn. A node that stops has closed its view of the state.
         if self.lease_reads and (early or caller is None) and not self._stopping:
             again = partial(self.when_readable, read, done, early=early, caller=caller)
             if caller is not None and (caller.gone or caller.postpone(again)):
@@ -539,6 +539,7 @@ class Node:
         if timed or not self._backlog.entries:
             self._backlog.begin_turn()
         core = self.core
+        # A flood of messages must not hold up the saves and replies below.
         for _ in range(min(len(self._inbox), self.limits.inbox_slice)):
             envelope = self._inbox.popleft()
             _check_levels(envelope.message)
@@ -564,6 +565,7 @@ class Node:
         self._carry_out_all()
         # A follower saves CPU time by applying several entries at once. A timed turn ends that delay.
         if not timed and self._may_gather():
+            # The delay counts from the first entry that waits.
             self._gather_until = self._gather_until or self.clock() + GATHER_S
         else:
             self._gather_until = None
@@ -596,9 +598,10 @@ class Node:
         if not isinstance(role, Leader) or role.transfer_to is not None:
             return
         last_term, last_at, last_tried = self._passed_on
-        last_try_failed = last_term == state.term
+        last_try_failed = last_term == state.term  # a successor would have begun a new term
         if not last_try_failed and now < last_at + PASS_ON_AGAIN_S:
             return
+        # A peer that is short of space could take no writes either.
         if able := [peer for peer in self._successors(role, now) if not role.progress[peer].no_space]:
             after = last_tried if last_try_failed else state.me
             to = min(able, key=lambda peer: (peer <= after, peer))
@@ -634,7 +637,7 @@ class Node:
         if self._backlog.entries or self._backlog.is_full():
             return 0
         room = self.core.proposal_room_bytes()
-        if room >= self._submitted_bytes:
+        if room >= self._submitted_bytes:  # the usual case, which needs no counting
             return most
         for count, (operation, _) in enumerate(self._submitted[:most]):
             room -= submitted_size(operation)
@@ -645,6 +648,7 @@ class Node:
     def _refuse_growing(self) -> None:
         """While disk space is short, refuse the queued operations that would make the state larger, including those that
         have already waited. If no space is left at all, refuse every operation."""
+        # A former leader must answer `NotLeader` instead, because its successor may have space.
         if not self.is_leader() or not ((gone := self.is_out_of_space()) or self.core.short_of_space()):
             return
         submitted, self._submitted, self._submitted_bytes = self._submitted, [], 0
@@ -671,7 +675,7 @@ class Node:
         if state.commit < role.term_start:  # older entries have waited for an election, not for space
             return self.clock() > role.since + limit_s
         (waiting,) = state.log.slice(state.commit + 1, state.commit + 1, 0)
-        return 0 < waiting.time_ms < self.time_ms() - 1000 * limit_s
+        return 0 < waiting.time_ms < self.time_ms() - 1000 * limit_s  # 0: the entry has no time, so its age is unknown
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
         """Encode operations as one entry's data, for the present level, which may have changed since they were
@@ -683,7 +687,7 @@ class Node:
     def _propose(self) -> None:
         """Propose as many queued operations as fit, in as few entries as the limits allow."""
         self._refuse_growing()
-        fitting = self._fitting(len(self._submitted)) if self._submitted else 0
+        fitting = self._fitting(len(self._submitted)) if self._submitted else 0  # all may just have been refused
         if not fitting:
             return
         submitted = self._submitted[:fitting]

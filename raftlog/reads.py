@@ -176,7 +176,7 @@ class NodeReads:
         the node's own turns.
         """
         if not self:
-            return
+            return  # no read waits: this only saves time
         asked, view = self._asked, self._node.rsm.view
         if self._ready:
             self._answer_some(self._ready, view, SLICE_S)
@@ -204,9 +204,11 @@ class NodeReads:
         if len(self.long) > SWEEP_READS and began >= self._sweep_from:
             self._sweep_from = began + SWEEP_S
             self.long.sweep()
+        # The pause is only for small reads and writes (`rsm.waiters`), so without them there is none.
         if began >= self._long_from or not (self.waiting or node.rsm.waiters):
             self._answer_some(self.long, view, LONG_SLICE_S)
             ended = node.clock()
+            # They get as much time as the long reads took, but a very slow page earns them only one slice.
             self._long_from = ended + min(ended - began, SLICE_S)
 
     def _answer_some(self, reads: deque[_Read] | FairQueue, view: ReadTxn, seconds: float) -> None:
@@ -214,6 +216,7 @@ class NodeReads:
         until = clock() + seconds
         for _ in range(min(len(reads), SLICE)):
             read = reads.popleft()
+            # A client with too many unread replies gets this one later. The peer's own reads have no `caller`.
             if read.caller is not None and read.caller.postpone(partial(self._again, read)):
                 self._forget(read)
                 continue

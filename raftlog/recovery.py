@@ -206,6 +206,7 @@ def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
         applied = base
 
     # The log has each entry before state/ has its effect, and before the stored commit index covers it.
+    # The lower bound is defensive: the two cases above have dealt with a state/ below the base.
     if not base.index <= applied.index <= last.index:
         raise CorruptLog(f"applied {applied} is not between the log's base {base} and the last entry {last}")
     if (stored := position_at(applied.index)) != applied:
@@ -376,6 +377,7 @@ def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
         boots = []
         with suppress(StoreError):  # damage in the journal is found by the scrub
             boots = [record.boot for record in read_journal(txn)]
+        # With 0 this would count as the first start, after which a peer votes without waiting for a lease to end.
         txn.put("meta", b"boot", dumps(max(boots, default=1)))
         yield Finding("meta", b"boot", error.why if isinstance(error, CorruptRecord) else str(error))
 

@@ -245,12 +245,12 @@ class Rsm:
 
     def _apply_command(self, entry: Entry, ours: Waiter | None) -> list[bytes]:
         if ours is not None:
-            operations = ours.operations
+            operations = ours.operations  # this peer has encoded them, and saves the time to decode them
         else:
             try:
                 operations = decode_operations(entry.data)
             except CodecError:
-                return [BAD_ENTRY]
+                return [BAD_ENTRY]  # an exception would end every peer, again at each start
         at = AppliedAt(entry.id, self.time_ms, entry.level)
         return [self._sessions.apply(operation, at) for operation in operations]
 
@@ -552,6 +552,7 @@ class Maintenance:
         oldest = self._kept[0].last if self._kept else base
         # Entries below `first_stored` are given up already, but the last transaction may not have deleted them all.
         left = self._first < state.first_stored
+        # Other entries go when no peer needs the oldest kept range. An installation deletes them all by itself.
         if state.installing is None and (left or node.core.keep_from(node.clock()) > oldest):
             self.compacting = True
             self._write(base)
@@ -571,6 +572,7 @@ class Maintenance:
             self.compacting = False
             if whole:
                 self._first = first
+            # The base stays if this has only deleted kept entries, or if a snapshot has moved it further.
             if node.core.state.log.base.index < base.index:
                 node.core.compacted(base, first)
             self.compact()  # a flush may have ended meanwhile, and an idle group has no later one

@@ -312,17 +312,20 @@ class Sessions:
         return judge(counted, None if row is None else row.session, op)
 
     def _count_long(self, scope: bytes, size_bytes: int) -> None:
-        if scope in self._long_bytes:
+        if scope in self._long_bytes:  # any other is counted from its table when that is needed
             self._long_bytes[scope] += size_bytes
 
     def _limit_long_replies(self, scope: bytes, counted: Counters) -> None:
         """Drop long replies by rule 6. The result depends only on the tables, not on whether the bytes were counted
         before."""
+        # A scope that is not counted yet may be over the limit, so it is counted below.
         if self._long_bytes.get(scope, LONG_BYTES_MAX + 1) <= LONG_BYTES_MAX:
             return
         self._write_sessions()
         oldest_first = sorted(_long_replies(self._txn, scope))
         total = sum(size for *_, size in oldest_first)
+        # The count may show that nothing must go. Otherwise a fixed amount goes: enough to make this search rare, and
+        # little enough to keep one operation short.
         most = total if total <= LONG_BYTES_MAX else total - LONG_BYTES_MAX // 4
         for _, key, seq, _ in oldest_first:
             if total <= most:

@@ -577,6 +577,7 @@ class SnapshotSender:
         chunks = _ReadAhead(reader)
         while isinstance(state.role, Leader):
             reply = self._reply
+            # The receiver names the chunk that it wants. Before its first reply, begin with the first one.
             number, after = (0, b"") if reply is None else (reply.wanted, reply.after)
             data, end = chunks.take(after)
             last = end is None
@@ -584,7 +585,7 @@ class SnapshotSender:
             chunk = SnapshotChunk(state.term, self._name, reader.membership, number, last, data, crc, size, may_drop)
             SEND.reach()
             node.transport.send([Envelope(state.me, peer, chunk)])
-            if chunks.has_room(1):
+            if chunks.has_room(1):  # nothing is read ahead yet
                 chunks.read_next()  # while the receiver works on this chunk
             if await self._wait_for_reply(peer, chunks):
                 sent += len(data)
@@ -629,6 +630,7 @@ class SnapshotSender:
             has_replied |= self._moved.is_set()
             role = node.core.state.role
             progress = role.progress.get(peer) if isinstance(role, Leader) else None
+            # Without `progress`, this peer no longer leads or the receiver was removed, so no bytes are known to move.
             if self._reply != before or not progress or node.clock() - progress.moved > node.limits.snapshot_retry_s:
                 return has_replied
 

@@ -238,10 +238,11 @@ def read_hard(txn: ReadTxn) -> HardState:
     if not copies:
         why = errors[0].why if errors else "missing"
         raise HardStateLost(f"record meta/hard, the hard state, and its copy are unreadable ({why})")
-    # Terms only grow, and within a term a vote is never taken back.
+    # Terms only grow, and within a term a vote is never taken back. If both are equal, the copy that has got further is
+    # taken for the newer one. That decides only `log_end`, since the other fields are merged below.
     newest = max(copies, key=lambda hard: (hard.term, hard.vote is not None, hard.highest, hard.commit))
     if len(copies) == 1:
-        return newest
+        return newest  # the other is damaged or missing, as always in format 1
     # Within one term and vote it may be unclear which copy is newer, so take the cautious value of each field: the peer
     # recovers if either copy says so, and to the further position. `ZERO` stays, because only a leader may replace it
     # (`went_back`).

@@ -22,6 +22,7 @@ def parse_address(text: str) -> Address:
         host = host[1:-1]
     elif ":" in host:
         raise ValueError(f"{text!r:.80} is ambiguous: write an IPv6 address as [address]:port")
+    # Without a colon, the host is empty too. No host has spaces or control characters, and it is shown in messages.
     if not host or not host.isprintable() or " " in host:
         raise ValueError(f"{text!r:.80} is not host:port")
     # `int` alone would accept signs, spaces and other scripts' digits, and has an error of its own for very long numbers.

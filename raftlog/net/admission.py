@@ -54,10 +54,12 @@ class Admission:
         """Return the limit that leaves no place for this caller, or "", and the connections that count for it."""
         limits = self._limits
         places = limits.clients_max
+        # A connection that `make_room` has just closed stays in `open` until its task ends.
         clients = [client for client in self._counts.open if not client.closed]
         is_operator = hello.gid is None and role >= Role.ADMIN  # calls about the peer itself name no group
         if is_operator:
             # The operator gets in even if programs use the same token, by a share of the room that is kept for peers.
+            # The quarter is a choice: more would leave less for peers and for handshakes.
             places += (limits.connections_max - places) // 4
         elif hello.token:
             # One token must not take all places. Callers without a token cannot be told apart, and have no such limit.
@@ -66,7 +68,8 @@ class Admission:
             if len(same_token) >= most:
                 return f"there are {len(same_token)} clients with this token, at most {most}", same_token
         if role < Role.ADMIN:
-            places -= places // 16  # kept for admins and peers, so that a token can always be removed
+            # Kept for admins and peers, so that a token can always be removed. The share is small, since clients lose it.
+            places -= places // 16
         if len(clients) >= places:
             return f"there are {len(clients)} clients, at most {places}", clients
         return "", clients

@@ -152,6 +152,7 @@ class Hello:
 def decode_hello(body: bytes) -> Hello:
     """Decode a caller's handshake. Raises `FrameError`, or `WrongProtocol` if only the version is not ours."""
     row = _handshake(body)
+    # The version comes first: a caller of another one may send fewer fields, and must still be told why it is refused.
     protocol = common_version(row[1] if row[1:] else None)
     kind, cluster, gid, sender, incarnation, to, token, nonce = _fields(row, 10)
     level = row[10] if row[10:] else FIRST_LEVEL  # a program from before feature levels sends none

@@ -429,7 +429,7 @@ class _Connection:
         # A reply is due now, so start watching for the silence of a dead connection.
         if taken:
             self.silence.asked.set()
-        if len(taken) == len(self.unsent):
+        if len(taken) == len(self.unsent):  # the usual case, which needs no new dictionary
             self.unsent.clear()
         else:
             self.unsent = {number: data for number, data in self.unsent.items() if number not in taken}
@@ -487,6 +487,7 @@ class _Connection:
                 until = self._heard + call.timeout_s
             else:
                 # It was sent. A server that is still at work, or a long frame on its way, is no reason to give up.
+                # A timeout below `MOVING_S` could run out between two signs of that.
                 until = self._busy + max(call.timeout_s, MOVING_S)
             if until > now and not call.firm:
                 call.deadline = until
@@ -748,7 +749,7 @@ class TcpRpcClient:
             why = str(error)
             failure = Untrusted
         except (OSError, ValueError) as error:  # ValueError: the address is malformed
-            why = (str(error) or type(error).__name__) + dns_note
+            why = (str(error) or type(error).__name__) + dns_note  # some errors have no text
             failure = Unresolved if connection.is_resolving else None
         except Exception as error:  # tidy: the calls of this connection are told, and the next one makes a new one
             why = f"the connection has failed: {error!r}"
@@ -776,7 +777,7 @@ class TcpRpcClient:
         if ended.gid is None or is_failed_dial_of_controller:
             return
         to_same_peer = (other for other in self._all() if (other.address, other.gid) == (ended.address, ended.gid))
-        if all(other.closed or not other.stream for other in to_same_peer):
+        if all(other.closed or not other.stream for other in to_same_peer):  # without a stream, it is still dialling
             self.peers_lost += 1
 
     async def _talk(self, connection: _Connection, stream: Stream) -> None:

@@ -147,6 +147,7 @@ async def dial(
                 raise HandshakeRefused(welcome.reason or "refused", welcome.answer)
             is_welcome = True
         except (trio.BrokenResourceError, FrameError) as error:
+            # Callers catch only `OSError`, which these two are not.
             raise ConnectionError(f"no handshake: {error}") from error
         except ConnectionError as error:
             # A server without a certificate sends this alert (`NO_TLS`).

@@ -383,6 +383,7 @@ class TcpServer:
     def _reason_against_member(self, hello: Hello) -> str:
         if self._envelopes is None:
             return "this server takes no peers: it has no disk yet, or no log"
+        # True asks about its requests. If only its replies are refused, it may connect, and `_from_peer` drops those.
         if reason := self._refusal(_sender(hello), True):
             return reason
         if self.is_stranger(hello.sender, hello.incarnation):
@@ -422,7 +423,7 @@ class TcpServer:
                 # An uncommitted entry replaces the sender's disk. Its votes and acknowledgements no longer count, but that
                 # entry may still be overwritten, so its requests pass (`shardkv.raftlog.incarnations`).
                 batch = [envelope for envelope in batch if isinstance(envelope.message, PeerRequest)]
-            if batch:
+            if batch:  # an empty one would cost the node a turn for nothing
                 self._give(self._envelopes, batch)
 
             now = trio.current_time()
@@ -512,7 +513,7 @@ class TcpServer:
             while self._pass.spent_s > PASS_S:  # clients must not starve Raft's messages and timers
                 await self._pass.wait()
             began = trio.current_time()
-            cpu_began = thread_time() if serves_others else 0.0
+            cpu_began = thread_time() if serves_others else 0.0  # only the quota needs this system call
             try:
                 batch, more = next(batches)
             except Exception as error:  # tidy: it is not known which requests are lost, so the connection ends
@@ -544,7 +545,7 @@ class TcpServer:
             return False
         now = trio.current_time()
         if client.token != self._last_served:
-            if self._last_served is not None:
+            if self._last_served is not None:  # the first token ever has no rival
                 self._others_until = now + OTHERS_S
             self._last_served = client.token
         return now < self._others_until
@@ -571,6 +572,7 @@ class TcpServer:
         for body in bodies:
             for part in in_parts(body, most_bytes, most, client.frame_requests_max):
                 # A part is an array, whose head gives the number of its requests before they are decoded.
+                # An empty frame has no head, and `_requests_in` refuses it.
                 if requests and (taken_bytes > most_bytes or len(requests) + read_head(part or b"\0", 0)[1] > most):
                     yield requests, True
                     requests, taken_bytes = [], 0

@@ -333,11 +333,12 @@ class SharedRpcClient(TcpRpcClient):
             if not has_ended and wire.take(self):
                 taken = wire
                 break
-        # If a caller has found no free connection, dial one for its next call.
+        # If a caller has found no free connection, dial one for its next call, up to `LENT_MAX` and the loop's own.
         needs_another = taken is None or (peer in self._missed and len(wires) <= LENT_MAX)
         self._missed.discard(peer)
         # One dial at a time. Calls can queue at a connection that has no stream yet.
         is_dialling = newest is not None and not newest.closed and newest.stream is None
+        # `newest` is None only before the first dial, when the rest is true anyway. That test is for the type checker.
         if newest is None or (needs_another and not is_dialling):
             newest = self._dial(address, gid)
         return newest if taken is None else taken.connection

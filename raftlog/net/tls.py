@@ -78,7 +78,7 @@ class TlsStream(trio.abc.AsyncResource):
         ready = False
         while not ready:
             try:
-                # A step without new bytes has nothing to compute, so it needs no turn.
+                # Only a server has a queue. Without new bytes it has nothing to compute, so it needs no turn.
                 async with queue if queue is not None and self._incoming.pending else nullcontext():
                     self._tls.do_handshake()
                 ready = True
@@ -93,6 +93,7 @@ class TlsStream(trio.abc.AsyncResource):
             if not ready and not await self._take_in():
                 raise ConnectionError("closed during the handshake of TLS")
         if not self.certificate:  # a server was given the hash of its own, and a caller learns it only now
+            # A server always shows a certificate here. The empty default is for the type checker.
             self.certificate = sha256(self._tls.getpeercert(binary_form=True) or b"").digest()
 
     async def _take_in(self) -> bool:
