@@ -22,6 +22,8 @@ class Scrubber:
         self._tables = tuple(tables)
         self._at = 0
         self._start = b""
+        self._follows_damage = False
+        """Whether the last step has ended at a damaged record, which must not be reported again."""
 
     def step(self, records: int, size_bytes: int) -> list[CorruptRecord]:
         """Read about `records` records or `size_bytes` bytes. Returns the damage that it finds. A step ends early at
@@ -30,8 +32,12 @@ class Scrubber:
         found: list[CorruptRecord] = []
         table = self._tables[self._at]
         left, room = records, size_bytes
+        follows_damage, self._follows_damage = self._follows_damage, False
         try:
             with self.engine.read() as txn:
+                if self._start and not follows_damage:
+                    # A key that damage has lowered can lead the search past itself. Then this reads it, and raises.
+                    txn.last(table, b"", self._start)
                 for key, payload in txn.scan(table, self._start):
                     left -= 1
                     room -= len(key) + len(payload)
@@ -40,9 +46,12 @@ class Scrubber:
                         self.records += records - left
                         return found
         except CorruptRecord as error:
-            self.records += records - left + 1
-            self._start = error.key + b"\0"
-            return [error]
+            left -= 1
+            if self._can_go_on_after(table, error.key):
+                self.records += records - left
+                self._start, self._follows_damage = error.key + b"\0", True
+                return [error]
+            found.append(CorruptRecord(table, b"", f"the key {error.key.hex()} of a damaged record seems out of order"))
         except EngineFenced:
             raise
         except StoreError as error:
@@ -50,6 +59,22 @@ class Scrubber:
         self.records += records - left
         self._next_table()
         return found
+
+    def _can_go_on_after(self, table: str, key: bytes) -> bool:
+        """Return whether a search finds the place just after this damaged record. If the key itself is damaged, the scrub
+        could otherwise read in a circle, or skip records unnoticed."""
+        if key < self._start:
+            return False
+        try:
+            with self.engine.read() as txn:
+                txn.last(table, b"", key + b"\0")
+        except CorruptRecord as error:
+            return error.key == key
+        except EngineFenced:
+            raise
+        except StoreError:
+            return False
+        return False  # the search has ended after another record
 
     def _next_table(self) -> None:
         self._start = b""

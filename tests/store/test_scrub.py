@@ -1,7 +1,11 @@
 """The scrub reads each record once a round, in short steps, and reports each damaged one."""
 
+import pytest
+
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.scrub import Scrubber
+from tests.store.boxes import STAMP, TABLES
 
 
 def filled(count: int = 25) -> MemoryDisk:
@@ -44,3 +48,23 @@ def test_what_comes_behind_the_scrub_is_seen_in_the_next_round() -> None:
     while scrub.passes < 2:
         found += scrub.step(10, 1 << 20)
     assert [error.key for error in found] == [bytes([3])]
+
+
+@pytest.mark.parametrize("records", [1, 100])
+@pytest.mark.parametrize("damaged", [b"key-00", b"key-21", b"key-23", b"key-99"])
+def test_a_key_out_of_order_is_told_once_as_damage_of_its_table_and_the_round_ends(path, records, damaged) -> None:
+    engine = LmdbEngine.open(path, TABLES, STAMP)
+    with engine.write() as txn:
+        for number in range(10, 35):
+            txn.put("a", b"key-%d" % number, b"x")
+    engine.close()
+    file = path / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(b"key-22", damaged))  # a search looks at the middle first
+    engine = LmdbEngine.open(path, TABLES, STAMP)
+    scrub, found = Scrubber(engine, ("a",)), []
+    for _ in range(50):
+        if not scrub.passes:
+            found += scrub.step(records, 1 << 20)
+    engine.close()
+    assert (scrub.passes, [error.key for error in found]) == (1, [b""])
+    assert damaged.hex() in found[0].why
