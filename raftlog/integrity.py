@@ -30,6 +30,7 @@ from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import ALWAYS, Slack
 from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.rsm import Maintenance, Rsm
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
@@ -111,6 +112,7 @@ class _Node(Protocol):
     rsm: Rsm
     log: Writer
     maintenance: Maintenance
+    time: NodeTime
     transport: Transport
     fatal: Callable[[Exception], Any]
     trouble: Callable[[str], Any]
@@ -164,6 +166,9 @@ class NodeComparison(Comparison):
 
 
 REWRITE = durable_step("rewrite", "a damaged record of log/ is written again")
+
+_WRITTEN, _DELETED, _LEFT = "written again", "deleted", "not repaired in this pass"
+"""The outcomes for a damaged record, as the operator reads them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,42 +256,47 @@ class Scrub:
     def _repair(self, error: CorruptRecord) -> None:
         """Rewrite or delete a damaged record of log/, and report it. An error without a key concerns the whole table."""
         node, table, key = self._node, error.table, error.key
+        if not key:
+            node.trouble(
+                f"log/{table} cannot be read to its end: {error.why}. The peer has everything in memory until it stops"
+            )
+            return
         number = int.from_bytes(key, "big")
         name = str(number) if table in ("entries", "journal") else key.decode("ascii", "replace")
         if (table, key) in (("meta", b"hard"), ("journal", HARD_COPY)):
             node.save_again()  # a save writes both copies of the hard state
-        elif table == "entries" and key and number <= node.core.state.log.base.index:
+            outcome = _WRITTEN
+        elif table == "entries" and number <= node.core.state.log.base.index:
             # A compacted entry is no longer in memory, so it cannot be written again.
             node.maintenance.damaged(number)
-            node.trouble(f"log/entries, record {name}: {error.why}: deleted; only peers that are behind needed it")
-            return
+            outcome = f"{_DELETED}; only peers that are behind needed it"
         elif table == "entries":
-            self._write_entry(number)
-        elif table == "journal" and key:
+            outcome = self._write_entry(number)
+        elif table == "journal":
             # Nor is a line of the journal in memory.
-            node.log.submit(lambda txn: txn.delete("journal", key), self._done, REWRITE)
-        elif (table, key) == ("meta", b"clock"):
+            self._submit(lambda txn: txn.delete("journal", key))
+            outcome = _DELETED
+        elif key == b"clock":
             # The deletion is for a peer that does not know the time, and so stores none.
-            node.log.submit(lambda txn: txn.delete("meta", key), self._done, REWRITE)
+            self._submit(lambda txn: txn.delete("meta", key))
             node.store_time(ALWAYS)
-        elif table == "meta":
-            self._write_meta(key)
-        if key:
-            node.trouble(f"log/{table}, record {name}: {error.why}: written again")
+            outcome = _WRITTEN if node.time.group_clock.followed_ms() else _DELETED
         else:
-            node.trouble(
-                f"log/{table} cannot be read to its end: {error.why}. The peer has everything in memory until it stops"
-            )
+            outcome = self._write_meta(key)
+        node.trouble(f"log/{table}, record {name}: {error.why}: {outcome}")
+
+    def _submit(self, job: Callable[[WriteTxn], object]) -> None:
+        self._node.log.submit(job, self._done, REWRITE)
 
     def _done(self, _: object) -> None:
         self.repaired += 1
 
-    def _write_entry(self, index: int) -> None:
-        """Write an entry again. If it is not durable yet, a save will write it. If it is at or below the base, it is
-        being deleted."""
+    def _write_entry(self, index: int) -> str:
+        """Write an entry above the base again, and return the outcome. If it is not durable yet, a save will write it.
+        During an installation, the log in memory may no longer be that on the disk."""
         state = self._node.core.state
-        if not state.log.base.index < index <= state.durability.stable or state.installing is not None:
-            return
+        if index > state.durability.stable or state.installing is not None:
+            return _LEFT
         (entry,) = state.log.slice(index, index, 0)
 
         def job(txn: WriteTxn) -> None:
@@ -294,30 +304,28 @@ class Scrub:
                 return  # compacted meanwhile
             append_entries(txn, [entry], append=False)
 
-        self._node.log.submit(job, self._done, REWRITE)
+        self._submit(job)
+        return _WRITTEN
 
-    def _write_meta(self, key: bytes) -> None:
-        """Write a record of the table meta again. A compaction or an installation writes the same records, so do
-        nothing during one: if there still is damage, the next round finds it."""
+    def _write_meta(self, key: bytes) -> str:
+        """Write a record of the table meta again, and return the outcome. A compaction or an installation writes the same
+        records, so do nothing during one: if there still is damage, the next round finds it."""
         node, stamp = self._node, self._stamp
         state, log = node.core.state, node.core.state.log
         if node.maintenance.compacting or state.installing is not None:
-            return
+            return _LEFT
         base, membership = log.base, log.membership_at(log.base.index)
-        boot = state.boot
-
-        def job(txn: WriteTxn) -> None:
-            match key:
-                case b"base":
-                    write_base(txn, base, membership)
-                case b"boot":
-                    txn.put("meta", b"boot", dumps(boot))
-                # An intent matters only during an installation, and none is under way.
-                case b"intent" | b"disks":  # a voter does not need the disk ids
-                    txn.delete("meta", key)
-                case _ if key == KEY and stamp is not None:
-                    write_stamp(txn, replace(stamp, version=format_of(log.membership.level)))
-                case _:
-                    pass
-
-        node.log.submit(job, self._done, REWRITE)
+        match key:
+            case b"base":
+                self._submit(lambda txn: write_base(txn, base, membership))
+            case b"boot":
+                self._submit(lambda txn: txn.put("meta", key, dumps(state.boot)))
+            # An intent matters only during an installation, and none is under way.
+            case b"intent" | b"disks":  # a voter does not need the disk ids
+                self._submit(lambda txn: txn.delete("meta", key))
+                return _DELETED
+            case _ if key == KEY and stamp is not None:
+                self._submit(lambda txn: write_stamp(txn, replace(stamp, version=format_of(log.membership.level))))
+            case _:
+                return _LEFT  # its content is not known here: a later release may have written it
+        return _WRITTEN

@@ -59,7 +59,7 @@ async def test_a_damaged_record_of_the_log_is_written_as_it_was_or_deleted(autoj
     peer.log.disk.corrupt(table, key)
     scrub = await scrubbed(peer)
     assert (scrub.found, scrub.repaired, record(peer, table, key)) == (1, 1, before if stays else None)
-    assert len(peer.troubles) == 1 and peer.troubles[0].endswith("written again")
+    assert len(peer.troubles) == 1 and peer.troubles[0].endswith("written again" if stays else "deleted")
 
 
 @pytest.mark.parametrize(("table", "key"), [("meta", b"hard"), ("journal", HARD_COPY)])
@@ -81,6 +81,7 @@ async def test_nothing_old_is_written_over_a_compaction_or_an_installation(autoj
     peer.log.disk.corrupt("entries", index_key(3))
     damaged = record(peer, "entries", index_key(3))
     await scrubbed(peer)
+    assert peer.troubles[0].endswith("not repaired in this pass")
     await peer.log.go_on()
     if step == "compact":
         assert peer.stored == [4] and LoneNode(disks=[disk.copy() for disk in peer.disks]).state.log.base.index == 3
@@ -119,7 +120,8 @@ async def test_a_record_that_the_peer_cannot_know_is_left_alone(autojump_clock):
     for stamp, key in ((STAMP, b"of a later release"), (None, KEY)):
         peer.log.disk.corrupt("meta", key)
         before = dict(peer.log.disk.tables["meta"].records)
-        await scrubbed(peer, stamp)
+        scrub = await scrubbed(peer, stamp)
+        assert not scrub.repaired and all(line.endswith("not repaired in this pass") for line in peer.troubles)
         assert peer.log.disk.tables["meta"].records == before
 
 
