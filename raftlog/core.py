@@ -488,7 +488,8 @@ class RaftCore:
         it, so it does not vote in this term again.
         """
         state = self.state
-        # A peer that went back has no `recover_to` until its leader names one.
+        # A peer that went back has no `recover_to` until its leader names one. An installation is about to replace the
+        # log that is judged here. To wait for a lost state too is only cautious: the promises are all in the log.
         if state.needs_snapshot or state.installing is not None or state.went_back:
             return
         if min(state.stable_id(), state.log.id_at(state.commit)) >= state.recover_to:

@@ -584,6 +584,7 @@ class Node:
     def is_blocked(self) -> bool:
         """Return whether this peer can take no writes because state/ is too slow: the unflushed effects have reached their
         limit, and the running flush takes long. A wait for disk space does not count."""
+        # Twice the limit for a save is a choice: less causes needless hand-overs, and more makes writes wait longer.
         slow = self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
         return slow and not self.rsm.writer.waits_for_space
 

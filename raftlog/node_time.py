@@ -105,7 +105,8 @@ class NodeTime:
             return
         self.next_check = now + TIME_CHECK_S
         state, rsm = node.core.state, node.rsm
-        # The alarm is read from the state, which must be neither lost nor being replaced.
+        # The alarm is read from the state, which must be neither lost nor being replaced. A peer that is short of space
+        # could read it, but goes on as if it had none. That spares it the extra entry and the regular commits below.
         state_is_usable = not (state.needs_snapshot or state.no_space) and state.installing is None
         alarm = rsm.machine.alarm(rsm.overlay) if state_is_usable else None
         hooks = hooks_of(rsm.machine)
@@ -115,6 +116,7 @@ class NodeTime:
         if alarm is not None and early_alarm_is_harmless and node.is_leader() and self.group_clock.has_jumped():
             # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs
             # shorter than the others, and then their estimate of the time does not count in an election.
+            # Without an alarm there is no such command, and nothing that could expire early.
             node.submit(own(alarm.command), lambda _: None)
         # While the state machine waits for a time, the stored one is also renewed when it is merely old.
         self.store(ALONE if alarm is None else ALONE_IF_AWAITED)

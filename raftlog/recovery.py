@@ -567,10 +567,13 @@ def _refuse_if_only_voter(
     kept, latest = _memberships(entries, base, last)
     has_entries_behind_damage = max(entries.good, default=0) > last.index
     if owner is None or not latest.voters:
-        # The disk does not say whose it is, or every membership is lost. The settings fill in.
+        # The disk does not say whose it is, or every membership is lost. A single member must be this peer. With no
+        # members, or one voter and a learner, the settings decide. They may be old, so two known voters overrule them.
         is_only_voter = len(latest.peers) == 1 or (alone and len(latest.voters) < 2)
     elif len(latest.voters) == 2 and owner in latest.voters and has_entries_behind_damage:
         # The damaged entry may have removed the other voter, or that one may lack what this one has committed alone.
+        # The settings hint at the first, and the members before the damage at the second. One entry cannot remove two
+        # partners. And without readable entries behind the damage, a refusal would preserve nothing.
         is_only_voter = alone or kept.voters == (owner,)
     else:
         # If the only voter is another peer, this one is a learner, and gets the entries from there.

@@ -321,7 +321,8 @@ _REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: Wro
 
 class _Call:
     """A call that waits for its reply until `deadline`. With `keep`, the caller may go on waiting after that
-    (`StillOut`); in between, `task` is None. If it is `firm`, too, nothing gives it more time before that."""
+    (`StillOut`); in between, `task` is None. If it is `firm`, too, nothing gives it more time before that: its
+    caller makes only a first attempt, and leaves a late call to the client's loop (`shardkv.client.drivers`)."""
 
     __slots__ = ("body", "deadline", "failed", "firm", "keep", "out_bytes", "task", "timeout_s")
 
