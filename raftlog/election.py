@@ -154,7 +154,8 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if not grant:
         state.send(sender, VoteReply(state.term, False))
         return
-    if state.vote is None:  # a repeated vote needs no further save
+    # A repeated vote needs no further save.
+    if state.vote is None:
         state.vote = sender
         state.durability.hard_changed()
         state.note("vote", sender)

@@ -158,7 +158,8 @@ def next_disk_ids(me: PeerId, mine: DiskIds, members: Sequence[PeerId], answers:
         if (peer in lists and theirs.ids.get(me) != mine.ids[me]) or (theirs.formed and not has_list):
             raise DiskWasLost(f"peer {peer} knows another disk for this peer")
     if not has_list:  # step 1
-        if lists:  # any will do: each has this disk, as checked above
+        # Any list will do: each has this disk, as checked above.
+        if lists:
             return DiskIds(next(iter(lists.values())).ids, formed=False)
         if len(answers) == len(members) - 1:
             their_ids = {peer: theirs.ids[peer] for peer, theirs in answers.items()}
