@@ -51,15 +51,16 @@ def test_what_comes_behind_the_scrub_is_seen_in_the_next_round() -> None:
 
 
 @pytest.mark.parametrize("records", [1, 100])
-@pytest.mark.parametrize("damaged", [b"key-00", b"key-21", b"key-23", b"key-99"])
-def test_a_key_out_of_order_is_told_once_as_damage_of_its_table_and_the_round_ends(path, records, damaged) -> None:
+@pytest.mark.parametrize(("key", "becomes"), [(22, 0), (22, 21), (22, 23), (22, 99), (30, 0), (13, 99)])
+def test_a_key_out_of_order_is_told_once_as_damage_of_its_table_and_the_round_ends(path, records, key, becomes) -> None:
+    damaged = b"key-%02d" % becomes
     engine = LmdbEngine.open(path, TABLES, STAMP)
     with engine.write() as txn:
         for number in range(10, 35):
             txn.put("a", b"key-%d" % number, b"x")
     engine.close()
     file = path / "data.mdb"
-    file.write_bytes(file.read_bytes().replace(b"key-22", damaged))  # a search looks at the middle first
+    file.write_bytes(file.read_bytes().replace(b"key-%d" % key, damaged))  # a search looks at 22 first
     engine = LmdbEngine.open(path, TABLES, STAMP)
     scrub, found = Scrubber(engine, ("a",)), []
     for _ in range(50):
