@@ -290,7 +290,7 @@ class Controller:
         If the change is cancelled or a group gets new addresses, the store is read again and the work goes on from there.
         If another controller finishes the change first, its outcome is returned all the same.
         """
-        change = state.change  # another controller may have finished it already
+        change = state.change  # not `running`, which is None if another controller has finished it already
         assert change is not None, "no change was posted"
         num = change.config.num
         cleanup: Cleanup | None = None
@@ -307,7 +307,7 @@ class Controller:
                 except SourceEmptied as error:
                     # Waiting cannot bring the group's shards back.
                     recover = command("shardkv recover", error.gid)
-                    self._progress.trouble = ""
+                    self._progress.trouble = ""  # or the status would go on showing this error
                     # Another controller may have ended the change meanwhile.
                     with suppress(NotRunning):
                         await self._cancel_because(num, f"group {error.gid} has lost its data; run `{recover}`")
@@ -321,7 +321,8 @@ class Controller:
                     if cleanup == previous_cleanup and self.cleaner.unreachable.isdisjoint(members):
                         raise  # the cleanup has missed no member and changed nothing, so it cannot help
             state = await self.read_state()
-        # Another controller has finished the change. Its latest record says whether it was cancelled meanwhile.
+        # Another controller has finished the change. The record that was read last may show a cancel, unless a later
+        # change has replaced it. It is never deleted: the test for None is for the type checker.
         if state.change is not None and state.change.config.num == num:
             change = state.change
         return _outcome(change, (await self.records.past(num)).config, self._causes)
@@ -337,6 +338,7 @@ class Controller:
         decided = await self._record(change, change.config.keeping(old, stay))
         await self.cleaner.add_tasks(await attempt.give_back(old, decided))
         self.cleaner.configs = {old.num: old, num: decided}
+        # If a later configuration is in force already, the cleanup of that one covers this change too.
         if await self._put_in_force(state, decided) and self._cleans:
             await self.cleaner.clean(num, after_change=True)
         return _outcome(change, decided, self._causes)

@@ -145,6 +145,8 @@ class Copier:
         size, began = bytes_of(page), trio.current_time()
         with noting_slow_bytes() as slow_at:
             reply = await calls.send(copy.position, page)
+        # Reading and sending overlap, so the slower one counts. Sending counts only while its bytes waited for a slow
+        # link (`slow_at`). The rest is the target's commit, which a smaller page would not speed up.
         self._page.took(size, max(read_s, max(slow_at, default=began) - began))
         if rest is not None and (page.busy or reply.busy):
             rest.after(size, began)
@@ -161,8 +163,11 @@ class Copier:
         """
         if copy.action is Action.COPY_LIVE:
             calls.waits_for_no_group()
+            # A copy stops pausing once it has sent the shard's initial size or has started again: it must then catch up.
             if copy.is_throttled:
                 await self._live_rest.wait()
+            # Frozen shards go first, but only for a limited time. So long a wait is not this copy's fault, and must not
+            # make it fall back.
             if not await self._limit.give_way((calls.source.gid, calls.target.gid)):
                 copy.page_waited()
             return self._live_rest if copy.is_throttled else None

@@ -48,6 +48,7 @@ def _merged(known: Mapping[str, str], reported: Mapping[str, str], removed: Call
     addresses. If there are more, some belong to removed peers. So the unreported peers with the lowest numbers are
     dropped, until the group's leader reports its members.
     """
+    # A report may use any name. One that is not like "server-1-0" gets -1: it has no number to ask `removed` about.
     numbers = {name: (split_name(name) or (0, -1))[1] for name in known if name not in reported}
     others = sorted((name for name, peer in numbers.items() if peer < 0 or not removed(peer)), key=numbers.__getitem__)
     return {name: known[name] for name in others[max(0, len(others) + len(reported) - MAX_SERVERS) :]} | dict(reported)

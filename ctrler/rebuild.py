@@ -225,13 +225,14 @@ def _may_have_arrived(
     if frozen.gid not in asked:
         return True
     # A target is probed before the freeze. If it knows nothing of that, it has lost what it had.
-    target = records.get(frozen.gid or NOBODY)
+    target = records.get(frozen.gid or NOBODY)  # `or` is for the type checker: a gid in `asked` is not None
     if target is None or target.num < frozen.num:
         return True
     if target.num == frozen.num:
         return False  # if it served the shard, its copy would be the newest
     # The target has seen later changes, so it may have served the shard and passed it on. Look for traces of that.
-    # A record has a `gid` if its group has sent the shard on. `brought_by` is the change that had brought it there.
+    # A record has a `gid` if its group has sent the shard on. `brought_by` is the change that had brought it there. The
+    # source's own record is the move in question, and so no trace of a later one.
     senders = {gid: record for gid, record in records.items() if gid != source and record.gid is not None}
     sent_newer_copy = any(record.brought_by >= frozen.num for record in senders.values())
     sent_to_unasked = any(record.num > frozen.num and record.gid not in asked for record in senders.values())
@@ -343,12 +344,14 @@ class Rebuild:
         """
         repairs = self._controller.repairs()
         last = repairs.of(current.num)
+        # A rebuild may be repeated, above all when a group that was left out has come back with its shards.
         again = (last is not None and last.kind == REBUILD) or (repairs.lost - repairs.retired) & current.groups.keys()
         if current.num and not again:
             raise Refused(
                 f"these controllers have configuration {current.num}, and a rebuild is for empty ones: "
                 "`shardkv ctrl renew` makes them"
             )
+        # A retired member is never asked, but its shards are not recovered yet, and need an owner until then.
         self._lost |= self._retired & current.groups.keys()
 
     async def _require_lost(self, gid: int) -> None:
@@ -397,6 +400,8 @@ class Rebuild:
                 await raise_group(group, self._level.committed(), GROUP_S)
                 level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=GROUP_S))
                 answers[gid] = await holdings(GroupInEpoch(group, epoch))
+                # A group that never held a shard may have been created at any level, which says nothing about the
+                # cluster's.
                 self._highest = max(self._highest, level if answers[gid].shards else 0)
             except Unavailable as error:
                 # A group that rejects the connection may be alive, so the operator must not be advised to give it up.

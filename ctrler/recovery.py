@@ -76,6 +76,7 @@ async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
     for asked in requests:
         outcome = await controller.records.outcome_of(asked.id)
         repairs = controller.repairs()
+        # The outcome cannot tell this: a request gets none if its groups are no members, and so need no change.
         done = state.members.isdisjoint(asked.lost)
         # A request has an outcome once it has ended. Before that its change runs, or is not posted and has number 0.
         if outcome is not None:
@@ -94,6 +95,8 @@ def _is_overtaken(unposted: RecoveryRequest, state: ConfigState, repairs: Repair
     other_nums = {repair.num for repair in repairs.made if repair.kind == RECOVERY and not lost.isdisjoint(repair.lost)}
     if state.running is not None and state.running.config.num in other_nums:
         return True
+    # Neither is enough alone. A listed repair may be unposted or cancelled. And a group can be gone without a recovery,
+    # if retiring it has cancelled its join.
     return bool(other_nums) and state.members.isdisjoint(lost)
 
 
@@ -119,6 +122,7 @@ async def retire(
         asked = None  # the programs of a lower level could not decode a record with requests
     if asked is not None:
         await controller.records.replay(asked.id)  # raises if it was cancelled
+    # Those that another recovery has overtaken count as cancelled, too.
     cancelled = set(controller.repairs().asked) - {recovery.asked for recovery in await recorded_recoveries(controller)}
 
     def add(repairs: Repairs) -> Repairs:
@@ -159,11 +163,12 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
         text = f"recovery of {listed('group', lost)}" + (f": {order.text}" if order.text else "")
         repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
-        # The operator's files may be older than what a member has reported.
+        # Members keep their addresses: the operator's files may be older. For the others, `report` stores the peers under
+        # their real names. `store_join_addresses` then drops those of another group that has used the free number.
         joining = {gid: addresses for gid, addresses in order.new_groups.items() if gid not in current.groups}
         for gid, addresses in joining.items():
             await controller.directory.report(gid, addresses)
-        async with controller.directory.lock_addresses(*joining):  # as for a join: another group may use a free number
+        async with controller.directory.lock_addresses(*joining):  # or that group could report again before the post
             for gid, addresses in joining.items():
                 await controller.directory.store_join_addresses(gid, tuple(addresses.values()))
             for group in await controller.directory.groups(config):
@@ -196,6 +201,7 @@ async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Co
         with suppress(Unavailable, Refused):  # a copy that is not deleted only takes space
             records = (await holdings(group)).shards
             frozen = [shard for shard in shards if shard in records and records[shard].state == State.FROZEN]
+            # A copy with a later number was frozen after the recovery, by a move that may still need it.
             tasks |= {
                 CleanupTask(group.gid, shard, records[shard].num) for shard in frozen if records[shard].num < config.num
             }
@@ -210,7 +216,8 @@ def _config_after_recovery(
     The order's new groups are eligible, or else the members that are not lost. Raises `Refused` if a lost group is not
     retired yet, a new one is retired, or no group can take the shards.
     """
-    # A group that is not retired could come back, and serve its shards beside their new owners.
+    # A lost group that is not retired could come back, and serve its shards beside their new owners. A retired target is
+    # never called, so it could not take any.
     if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
         raise Refused("a recovery takes shards from retired groups, and gives them to others")
     groups = {gid: names for gid, names in current.groups.items() if gid not in lost}

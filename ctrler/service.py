@@ -242,7 +242,7 @@ class ControllerService:
             call.read(self.group, partial(self._standing, request), call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
             # Every peer asks the followers, too. Calling `Node.leader` would wake the idle group each time.
-            # Only a `Node` has a core that can be asked instead.
+            # Its core is asked instead. A single controller without Raft is no `Node`, and has none.
             call.reply(self._not_leader(self.group.core.state.leader))
         elif self._tasks is None or not self.group.is_leader():
             # `_tasks` is set and cleared a moment after the role has changed, so both are checked.
@@ -263,7 +263,7 @@ class ControllerService:
         return [*self._to_leader(leader), epoch] if epoch else self._to_leader(leader)
 
     def _is_retired(self, gid: int) -> bool:
-        with suppress(CodecError):
+        with suppress(CodecError):  # the request then goes the usual way, on which `_standing` reports the damage
             return gid in self._repairs(self.group.view).retired
         return False
 
@@ -329,6 +329,7 @@ class ControllerService:
             return error(Code.REFUSED, str(problem))
         epoch = repairs.epoch if num else 0  # clients prefer the highest epoch, so show it only with a configuration
         reply = [int(Code.OK), epoch, num, gid in repairs.retired, grants]
+        # Only tests and simulations run a service without a replica.
         if self._replica and self._replica.hears_all():
             # This peer leads, and all other members answer it. So no rebuilt controller can be at these addresses, and a
             # peer that knows just these need ask only the leader.
@@ -338,6 +339,7 @@ class ControllerService:
     def _note_used_group(self, gid: int, addresses: dict[str, str]) -> None:
         """Remember where peers of a group that has held shards listen. Keep at most `MAX_SERVERS`, the latest."""
         known = [*self._used_groups.get(gid, {}).items(), *addresses.items()]
+        # No group has more peers, so some were removed. Names are counted, so that a repeated call pushes out no other.
         if len(dict(known)) > MAX_SERVERS:
             known = known[-MAX_SERVERS:]
         self._used_groups[gid] = dict(known)
@@ -450,6 +452,7 @@ class ControllerService:
         """
 
         def was_removed(peer: int) -> bool:
+            # A peer from `next_peer` on may have been added after this report was made.
             return peer < report.next_peer and peer not in report.members
 
         directory = self.controller.directory
@@ -553,6 +556,7 @@ class ControllerService:
             "trouble": self.broken() or status.trouble or pending,
             "steps": steps,
             "copies": [
+                # `copied` can exceed `size`: pages have some overhead, and a served shard may grow.
                 [shard, str(copy.phase), min(copy.copied, copy.size), copy.size]
                 for shard, copy in sorted(status.copies.items())
                 if copy.phase not in (Phase.NEW, Phase.MOVED)
@@ -579,6 +583,7 @@ class ControllerService:
         except* Refused as refusals:
             replies.append(error(Code.REFUSED, str(leaves(refusals)[0])))
         except* NoKey:
+            # For example, a query names a configuration that the history lacks.
             replies.append(error(Code.NO_KEY))
         except* (KvError, UnexpectedReply) as others:
             # The work may be partly done, and a repeat continues it.

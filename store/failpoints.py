@@ -161,6 +161,7 @@ class _Armed:
 
 def arm(text: Any, *, try_only: bool = False) -> Failpoint:
     """Set or remove the action of one failpoint. With `try_only`, only check the text. Raises `BadFailpoint`."""
+    # The check of the type is defensive: anything but a text is a bad setting too, not an `AttributeError`.
     spec = _SPEC.fullmatch(text.strip()) if isinstance(text, str) else None
     if spec is None:
         raise BadFailpoint(f"{text!r:.80} is not NAME=exit|kill|error|sleep:SECONDS|off, with optional @N, *T and %P")
@@ -170,6 +171,7 @@ def arm(text: Any, *, try_only: bool = False) -> Failpoint:
     chance = float(spec["percent"] or 100) / 100
     if not 0 < chance <= 1:
         raise BadFailpoint(f"{text!r:.80}: a probability must be above 0 and at most 100 percent")
+    # A request with several settings checks them all first, so that a wrong one sets none.
     if try_only:
         return point
     if spec["action"] == "off":

@@ -227,16 +227,19 @@ class Overlay:
         if key in layer.writes:
             return layer.writes[key]
         seen = self._seen[table]
+        # The cache holds what the database has, so a frozen write overrides it.
         if self._flushing is not None and key in self._flushing[table].writes:
             payload = self._flushing[table].writes[key]
         elif key in seen:
             payload = seen[key]
         else:
             payload = self._base.get(table, key)
-            # The cache saves the next read its lookup and checksum. The two limits bound its memory.
+            # The cache saves the next read its lookup and checksum. A missing key has no checksum, and is left out. The
+            # two limits bound the memory.
             if payload is not None and len(payload) <= SEEN_BYTES_MAX and len(seen) < SEEN_MAX:
                 seen[key] = payload  # it cannot change while this read transaction lasts
-        # A write may follow this read. The undo log then finds here what it has replaced.
+        # A write may follow this read. The undo log then finds here what it has replaced. When the room is used up, it
+        # reads the other keys from the database again.
         if self.remembers_old and self._old_room > 0:
             layer.old[key] = payload
             self._old_room -= ENTRY_OVERHEAD_BYTES if payload is None else ENTRY_OVERHEAD_BYTES + len(payload)

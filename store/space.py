@@ -105,8 +105,13 @@ def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> s
     live = keys.live_bytes
     if not any(space.alarm for space in others) and live > wanted:  # free pages end only their own database's alarm
         return ", or delete keys"
-    # Otherwise the file must shrink. So much of the keys may stay that their copy fits, and enough is given back.
+    # Otherwise the file must shrink, which copies the keys that stay. Both bounds are estimates with a margin, since too
+    # low a figure would leave the alarm on. The copy gets only half of the free disk, as the deletes use some of it
+    # first. And the file must give back `wanted` plus `SHRINK_BYTES`, below which it is not shrunk at all.
     may_stay = min(disk_left // 2, live + keys.freed_bytes - wanted - SHRINK_BYTES)
+    # Deletes need space too, so a nearly full disk gets no such advice. Room for a copy of all keys is enough. For a
+    # large database, half of the alarm's threshold is taken to be: a rule of thumb, which still gives the advice after a
+    # fast load has overshot the alarm.
     has_room_to_delete = disk_left >= min(live + COPY_SPARE_BYTES, DISK_RESERVE_BYTES // 2)
     # At 0, deleting all keys would not be enough. At `live`, no key stands in the way of shrinking.
     if 0 < may_stay < live and has_room_to_delete:

@@ -187,7 +187,8 @@ class GroupMachine(VersionedMachine):
         if refusal := _refusal(action, event.name.lower(), shard, command.num, record):
             return refusal
         match action:
-            # These actions replace the record, whichever command has led to them.
+            # A change's first chunk begins an empty copy. So does an INSTALL without any chunk, which creates an empty
+            # shard. The second `match` then does the command on that copy.
             case Action.STAGE | Action.INSTALL_ANEW:
                 self._ensure_format(txn)
                 record = self._stage_anew(txn, shard, record, incarnation_of(command.num), command.num)
@@ -270,7 +271,7 @@ class GroupMachine(VersionedMachine):
         # A page may be late or repeated, or follow a lost one. Tell the controller where the copy ends.
         if after != record.position:
             return error(Code.RESUME, record.position)
-        if not page.last:
+        if not page.last:  # an empty page, such as a probe, must not reset the position
             return [int(Code.OK), record.position]
         self.put_record(txn, shard, self._store_page(txn, shard, record, page)._replace(position=page.last))
         return [int(Code.OK), page.last]
@@ -318,6 +319,7 @@ class GroupMachine(VersionedMachine):
         if staged != wanted:
             # Drop the wrong copy, so that the controller can make a new one.
             restarts = restarts_of(record) + 1
+            # When the change has used up its incarnations, the copy stays, and is never served.
             if restarts <= RESTARTS_MAX:
                 self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
             return wrong_copy(shard, staged, wanted)

@@ -117,7 +117,8 @@ def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
     if isinstance(command, CodecError):
         return ""  # `apply` refuses it at every level
     kind = COMMANDS[type(command)]
-    # The controllers may wrap a command in an epoch and an identity. An older program fails at the wrapper's tag.
+    # The controllers may wrap a command in an epoch and an identity. An older program fails at the wrapper's tag. No
+    # other sender's command decodes with a wrapper, so testing the sender only saves parsing it again.
     if level < features.REPAIRS and kind.sender is _CONTROLLERS and split_epoch(data)[0]:
         return f"unknown command {int(Tag.IN_EPOCH)}"
     if level < features.IDENTITIES and kind.sender is _CONTROLLERS and meant_for(data):
@@ -155,7 +156,7 @@ class VersionedMachine:
         self._recent: dict[int, RecentKeys] = {}
         self.notes = Notes()
         self.watchers: Watchers | ChangesElsewhere | None = None
-        """The server's requests that wait for a change."""
+        """The server's requests that wait for a change. None without a server, as when a tool replays a log."""
 
     # --- what the subclasses define ----------------------------------------------------------------------------------
 
@@ -231,8 +232,10 @@ class VersionedMachine:
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """Apply a command, and return the encoded reply. See `StateMachine.apply`."""
         last = self._last
+        # `scope` has usually just decoded it. `_decode` tests that too, but each put would pay for the call.
         _, found, shard = last if last[0] is command else self._decode(txn, command)
         # Peers with an older program refuse a command above the entry's level, and all peers must reach the same state.
+        # `LEVEL`, this program's highest, has every command, so the call is saved there.
         if at.level < LEVEL and (why := _too_new(command, found, at.level)):
             return dumps(error(Code.BAD_REQUEST, why))
         if self.notes.shards:  # a live copy runs, and marks each change with its entry
@@ -250,6 +253,7 @@ class VersionedMachine:
             contents = begun
         before = contents.changes
         reply = work(txn, contents, found, at.time_ms + contents.ahead_ms)
+        # `_tell` tests the first two as well. Here they save a call for each write that nobody watches.
         if self.watchers is not None and self.watchers.waiting and contents.changes != before:
             self._tell(shard, contents, contents.changes - before)
         # Bring the alarm forward if a new row expires before it. The alarm is in the group's time, not in the shard's.
@@ -314,6 +318,7 @@ class VersionedMachine:
 
     def _raise_floor(self, txn: WriteTxn, floor: int, only: int | None) -> None:
         shards = range(self.shard_count(txn))
+        # The slice is empty if there is no such shard: `apply` must not fail.
         for shard in shards if only is None else shards[only : only + 1]:
             record = self.record(txn, shard)
             # A frozen shard counts, because its move may be cancelled. A repeat of the command changes nothing.
@@ -391,7 +396,9 @@ class VersionedMachine:
             more = more or has_rest
         for _, shard, before, changed in due:
             self._tell(shard, changed, changed.changes - before)
-        if not more and len(starts) > expiry.STARTS_MAX:  # each start costs a lookup in every EXPIRE
+        # Each start costs a lookup in every EXPIRE. But during a backlog they stay: a scan without one would step over
+        # every removal that is not flushed yet.
+        if not more and len(starts) > expiry.STARTS_MAX:
             starts.clear()
         return more
 
@@ -483,6 +490,7 @@ class VersionedMachine:
                 case Method.IDENTITY:
                     return [int(Code.OK), self.identity(txn)]
                 case Method.STATUS:
+                    # The argument is optional. Callers of earlier releases send none, and expect every shard.
                     return [int(Code.OK), [list(row) for row in self.shard_table(txn, held=bool(args and args[0]))]]
                 case _:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
@@ -616,6 +624,8 @@ class VersionedMachine:
 
     def _held(self, txn: ReadTxn) -> list[int]:
         """List the shards that have a record, and the last shard, in order. All others are absent."""
+        # The last shard is listed even without a record, and only once. It tells the reader of a status how many shards
+        # there are, and makes `state_hash` cover the absent ones at the end.
         last = self.shard_count(txn) - 1
         return [*(shard for shard in recorded(txn) if shard < last), last]
 
@@ -649,6 +659,8 @@ class VersionedMachine:
             command: Command | CodecError
             shard = 0
             try:
+                # Two shortcuts for speed: `decode_puts` takes only a plain batch of puts, and `Put`, the most frequent
+                # `KeyCommand`, is tested first.
                 command = decode_puts(data) or decode_command(data)
                 if type(command) is Put:
                     shard = shard_of(command.key, self.shard_count(txn))

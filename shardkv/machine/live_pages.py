@@ -91,7 +91,8 @@ def live_reply(
         else:
             page = Page(b"", b"")
     position = page.last or position
-    notes.sent = patches.mark
+    notes.sent = patches.mark  # for the estimate `old_bytes` of later patches
+    # No patch can follow, so the copy goes on at an ordinary position. The second test is for the type checker.
     if is_final and frozen_end is not None:
         reached = min(position, frozen_end)  # the last copied keys may be gone
         more = position < frozen_end

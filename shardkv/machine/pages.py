@@ -167,7 +167,7 @@ def check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> Non
         if shard_of(name, shards) != shard or not is_row(payload, MAX_VALUE_BYTES):
             raise CodecError(f"not a row of shard {shard}: {name!r:.60}")
     elif kind == SESSION and len(name) == 16:  # a client's id and an operation's number: one remembered reply
-        # No page of a move could carry a longer one.
+        # A reply may be any bytes. But a backup file could hold one that is too long for the command that restores it.
         if len(payload) > MAX_ENTRIES_BYTES:
             raise CodecError(f"a reply of {len(payload)} bytes")
     elif kind == SESSION and len(name) == 8:  # a client's id: the session itself

@@ -383,7 +383,7 @@ class _Transaction:
             case DeleteStep():
                 version = cell.version
                 cell.version = cell.expires_ms = 0
-                cell.written = False
+                cell.written = False  # so that a later step that writes the key gives it a version again
                 return version
             case AddStep(key, amount):
                 # Redis' INCRBY is this step, and fails if the sum leaves the signed 64-bit range.
@@ -396,7 +396,7 @@ class _Transaction:
                 # A cell that an earlier step has deleted still has its old value.
                 return self._write_within_limit(key, cell, (cell.value if cell.version else b"") + tail)
             case ExpireStep(_, ttl_ms):
-                if cell.version:
+                if cell.version:  # or a later step that creates the key could inherit the expiry
                     cell.expires_ms = self._expires(ttl_ms)
                 return cell.version > 0
             case ExpireIfStep():
@@ -627,7 +627,9 @@ def scan(
             # reply, and would never get past them unless the reply named one.
             return [_OK, rows if expired is None else [*rows, [expired, None, 0]], True]
         seen += 1
-        if len(payload) >= VERSION_BYTES and not payload[0]:  # most rows do not expire
+        # A shortcut for most rows: a first byte of 0 means no expiry. `decode_row` takes the rest, and reports a
+        # truncated row.
+        if len(payload) >= VERSION_BYTES and not payload[0]:
             rows.append([key, payload[VERSION_BYTES:], _VERSION.unpack_from(payload)[0]])
         else:
             version, value, expires_ms = decode_row(scope, key, payload)
@@ -636,6 +638,7 @@ def scan(
                 continue
             rows.append([key, value, version])
             if expires_ms and ahead_ms is not None:
+                # `now_ms` may be 0, or from before an entry that has moved the shard's time on.
                 rows[-1] += [expires_ms - max(now_ms, time_ms), expires_ms - ahead_ms]
         expired = None
         size = grown

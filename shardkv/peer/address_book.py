@@ -150,6 +150,7 @@ class MemberWatch:
     async def _look(self) -> bool:
         """Look for the members that this peer cannot reach. Return whether this peer was removed."""
         state = self._state
+        # The log may name members whose address the book lacks, and the book keeps those of removed peers.
         known = {*self._book.peers, *state.peers()} - {state.me}
         others = sorted(peer for peer in known if not state.committed_membership.has_removed(peer))
         missing = {peer for peer in others if not self._transport.reaches(peer)}
@@ -185,12 +186,13 @@ class MemberWatch:
 
         A peer of another group of the same name may listen where a member was. Its answer does not count."""
         state, told = self._state, answer.membership
-        first = self._settings.ancestors
+        first = self._settings.ancestors  # the members by which this peer recognizes its group until it has a log
         return told.has_removed(state.me) and not any(is_stranger(state, first, *voter) for voter in told.voters)
 
     async def _try(self, peer: int, addresses: Sequence[str]) -> None:
         """Use the first of these addresses at which the peer answers, unless it does at the one in the book."""
         present = [self._book.peers[peer]] if peer in self._book.peers else []
+        # Without a new address there is nothing to try. And a member that lags may have named a peer that is removed.
         if set(addresses) <= set(present) or self._state.committed_membership.has_removed(peer):
             return
         answers = await members_at(self._rpc, self._settings.gid, [*present, *addresses])

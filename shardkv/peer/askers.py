@@ -81,7 +81,8 @@ class Askers:
         request = call.request
         if call.method not in CHANGES or not self._node.is_leader():
             return
-        # Only PEER_TRANSFER can have these arguments. A hand-over to nobody changes nothing.
+        # These are the checked arguments of a PEER_TRANSFER that names no peer. It changes nothing, and its raw
+        # arguments, from which the line is made, may be missing or anything at all.
         if call.args == [None]:
             return
         # Only a request over TCP has a sender's address.
@@ -89,8 +90,9 @@ class Askers:
         place = f" at {client.who.rpartition(':')[0]}" if client else ""
         line = f"{ASKED}{self._name_of(request.token)}{place} to {CHANGES[call.method](request.args)}"
 
-        # The first two arguments tell a new request from a repeat with the same words. They have the id of a request to the
-        # controllers, or the incarnation of a peer's new disk.
+        # The first two arguments tell a new request from a repeat with the same words. They have the id of a request to
+        # the controllers, or the incarnation of a peer's new disk. A leader that is elected again records a repeat anew,
+        # as any other new leader would.
         key = (self._node.core.state.term, line, hash(repr(request.args[:2])))
         now = self._node.clock()
         is_repeat = key in self._seen_at and now - self._seen_at[key] < REPEAT_S
@@ -117,4 +119,5 @@ class Askers:
         if token in self._authors:
             return "the operator" if self._authors[token] == OPERATOR else "a peer"
         names = (f"token {grant.name}" for grant in self._grants() if token_id(grant.verifier) == token)
+        # A token that was just withdrawn has no name any more.
         return next(names, f"a token with the id {token.hex()}")

@@ -319,6 +319,7 @@ async def watch_disk(
         if _without_figures(new_shortage) != _without_figures(last_shortage):  # or each look could log a line
             trouble(new_shortage or "there is space again: puts pass")
         last_shortage = new_shortage
+        # Shrinking restarts the peer, which is only worth it while writes are refused.
         if new_shortage and _is_time_to_shrink(directory, engines):
             shrink()
 

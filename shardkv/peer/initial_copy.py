@@ -35,24 +35,29 @@ class InitialCopy:
 
         The result is False for the flush that installs the last shard, so all writes after the copy are recorded. Raises
         `StoreError`."""
-        if self._has_history and not self._running:  # a group that rejoins owns no shard either, but must keep its past
+        # A group that rejoins owns no shard, like a new one, but must keep its past. A running copy goes on, although its
+        # own first shard has set `_has_history`.
+        if self._has_history and not self._running:
             return False
         changed = {key: _record(key, payload) for key, payload in changes[SHARDS].writes.items()}
         staged_bytes = sum(record.size for record in changed.values() if record.state is State.STAGING)
         if not self._running:
+            # A small copy is cheap to record. `_has_history` knows only the flushes since this start, so the stored
+            # records must show that the group is new.
             self._running = staged_bytes > self._large_bytes and not _owns_a_shard(txn)
         elif _follows_a_pause(txn, entries):
             self._running = False
         elif not staged_bytes:
             # A flush may fall between two shards of the copy: one is installed, and the next has not begun.
             self._running = _installs_a_shard(txn, changed)
-        # Staged rows are not the group's keys yet.
+        # History begins with the group's first keys. An empty shard writes no rows, and staged rows are not its keys yet.
         if changes[ROWS].writes and any(record.state is not State.STAGING for record in changed.values()):
             self._has_history = True
         return self._running and staged_bytes > 0
 
 
 def _follows_a_pause(txn: ReadTxn, entries: Sequence[Entry]) -> bool:
+    # `read_time` is the group's time at the previous flush. A flush without entries shows no pause.
     return max((entry.time_ms for entry in entries), default=0) > read_time(txn) + PAUSE_MS
 
 

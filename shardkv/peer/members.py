@@ -113,7 +113,7 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
     answered = _where_each_answered(answers)
     addresses.update(answered)
 
-    # Older answers may name peers that were removed since.
+    # Older answers may name peers that were removed since, and such a peer may still answer.
     members = newest.membership.peers
     addresses = {peer: address for peer, address in sorted(addresses.items()) if peer in members}
     return GroupMembers(newest.peer, newest.commit, newest.membership, addresses, frozenset(answered.keys() & members))
@@ -134,6 +134,7 @@ async def _ask_all_named(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict
 
 def _where_each_answered(answers: Mapping[str, GroupMembers]) -> dict[int, str]:
     """Map each peer to an address at which it has answered. Of several, prefer the one that it calls its own."""
+    # A peer answers twice if a seed is another name for its address, such as localhost, which others may not reach.
     addresses = {answer.peer: address for address, answer in answers.items()}
     for address, answer in answers.items():
         if answer.addresses.get(answer.peer) == address:

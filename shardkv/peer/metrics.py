@@ -99,7 +99,7 @@ def _of_the_group(status: BriefStatus) -> Iterator[Family]:
 def _of_the_members(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
     """Yield a leader's figures about each member, itself included."""
     leader = Follower(status["peer"], _own_problem(status), lag=0)
-    followers = [Follower(*row) for row in status.get("followers", ())]
+    followers = [Follower(*row) for row in status.get("followers", ())]  # a kvsrv lists none
     members = sorted([leader, *followers])
     working_voters = sum(member.peer in voters and member.problem is None for member in members)
     # Negative if the working voters are no majority any more.
@@ -115,6 +115,8 @@ def _of_the_members(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
 
 
 def _own_problem(status: BriefStatus) -> Problem | None:
+    # `followers` has no row for the leader, so its problem comes from its own status. A kvsrv has neither key. `diverged`
+    # names the peers whose state differs from the majority's, as text, because the status is shown as JSON.
     if status.get("needs_snapshot"):
         return Problem.RECOVERING
     if str(status["peer"]) in status.get("diverged", ()):

@@ -80,6 +80,7 @@ def find_disk(directory: Path) -> FoundDisk:
     with suppress(StoreError, OSError):
         present, saved = _promises(directory / "log"), _promises_of_copies(directory, copies)
         if all(map(present.include, saved)):
+            # If it equals a copy, it is not newer, and the general refusal stands.
             if present not in saved:
                 names = " and ".join(map(str, copies))
                 refusal = (
@@ -93,7 +94,8 @@ def _objection(directory: Path, marked: Mapping[str, Path]) -> str:
     """Say why the marked databases may not replace those in the directory; "" if they may."""
     # A rival lies in the place of a marked database. One that an interrupted start has moved there already is no rival.
     rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
-    # The copy of a kvsrv has only state/. Only the promises in two log/ show which disk is newer.
+    # The copy of a kvsrv has only state/. Only the promises in two log/ show which disk is newer. A log/ in the directory
+    # is no rival of such a copy, but is of some other disk, and must not be paired with this state/.
     if "log" not in marked and (rivals or _has_file(directory / "log")):
         return "a server without a log cannot tell whether the copy is newer than the files in its place"
     # A state/ holds no promises, so an unreadable one is no objection.
@@ -155,13 +157,14 @@ def put_back(directory: Path) -> str:
         return ""
     # An interrupted start may have moved some of them already.
     kinds = [kind for kind in KINDS if disk.databases[kind].parent == disk.copy]
+    # `lexists` also finds a broken link, which `_require_movable` must refuse.
     in_the_way = [directory / kind for kind in kinds if os.path.lexists(directory / kind)]
     for path in in_the_way:  # check all first, so that a refusal moves nothing
         _require_movable(path, disk.copy)
 
     # log/ leaves first and arrives last. No peer starts without one, so none ever starts from a mix of old and new.
     leftovers = [_move_aside(path) for path in in_the_way]
-    for kind in reversed(kinds):
+    for kind in reversed(kinds):  # `KINDS` begins with "log"
         (disk.copy / kind).rename(directory / kind)
         sync_directory(directory)
         sync_directory(disk.copy)

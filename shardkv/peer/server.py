@@ -267,7 +267,9 @@ class GroupServer:
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
                         self._count()
                 elif len(operation.command) >= THROTTLED_BYTES and self._is_page(operation):
-                    body = self.page_reply(body)  # a large page of a move competes with this peer's clients
+                    # A large page of a move competes with this peer's clients. After a smaller one the sender never
+                    # rests.
+                    body = self.page_reply(body)
                 call.reply(body)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)

@@ -105,7 +105,7 @@ class Standing:
             body = await self._controllers.call(STANDING, args, deadline_s=deadline_s)
         reply = decode_reply(body, 4)
         if reply.code is Code.BAD_REQUEST:  # they run an earlier release, which has neither STANDING nor epochs
-            self._believe(0)
+            self._believe(0)  # raises after a rebuild: they can then only be the old controllers
             reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=deadline_s), 1)
             if reply.code is Code.OK:
                 take(reply.fields[0])
@@ -120,7 +120,7 @@ class Standing:
         if not has_configuration and self._past().had_shards:
             raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
         self._believe(epoch)
-        if retired is True:
+        if retired is True:  # the field is unchecked, and no other value may end the peer for ever
             self._store(RETIRED_FILE, f"{Retired(self._gid)}\n")
             raise Retired(self._gid)
         if has_configuration or tokens is not None:  # controllers that wait for a rebuild take no tokens away
@@ -135,6 +135,8 @@ class Standing:
             self._store(EPOCH_FILE, f"{self.epoch}\n")
 
     def _believe(self, epoch: int) -> None:
+        # A rebuild may be known from controllers that were believed, from the group's log, or from any controller that
+        # has answered a poll, even one that does not lead.
         if epoch < max(self.epoch, self._past().epoch, self._controllers.epoch):
             # An old leader answers every call, so the caller would never turn to another address by itself.
             self._controllers.likely_leader = self._controllers.other_than(self._controllers.likely_leader)
