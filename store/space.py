@@ -90,8 +90,9 @@ def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     advice = f"its disk has {disk_left >> 20} MiB left; free at least {_mib_rounded_up(wanted)} MiB there"
     if missing_bytes:
         return f"out of space, not even deletes are accepted: {advice}"
-    # If no database wants more of the disk, the alarm can only come from a map.
-    map_is_the_limit = map_left < disk_left or not wanted
+    # If both are short, name the one with less left. If no database wants more of the disk, only a map can be short.
+    map_is_short = map_left < ALARM_ENDS * MAP_RESERVE_BYTES
+    map_is_the_limit = (map_is_short and map_left < disk_left) or not wanted
     if map_is_the_limit:
         advice = f"its map has {map_left >> 20} MiB left; delete keys, or raise {SETTING}, and start it again"
     else:

@@ -96,6 +96,9 @@ def space(disk, *, freed=0, wanted=0, live=1, map_free=10_000, alarm=None):
             "not even deletes are accepted: its disk has 70 MiB left; free at least 21 MiB there",
         ),
         (space(500), space(500, map_free=60, alarm=True), 0, "and start it again"),
+        # A large database wants more of the disk than of its map, which must have 80 MiB for the alarm to end.
+        (space(110), space(110, wanted=50, live=900, map_free=100), 0, "free at least 50 MiB there, or delete keys"),
+        (space(110), space(110, wanted=50, live=900, map_free=70), 0, "and start it again"),
     ],
 )
 def test_the_advice_says_how_much_to_free_and_names_deletes_only_if_they_help(log, state, missing, ending):
