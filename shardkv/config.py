@@ -248,7 +248,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _gid_of(name: str) -> int:
     # Allow one spelling only, or "1" and "01" would be two keys for one group. `MAX_GID` has ten digits.
-    if not (name.isascii() and name.isdecimal() and len(name) <= 10 and str(int(name)) == name):
+    if not (name.isdecimal() and len(name) <= 10 and str(int(name)) == name):
         raise ValueError(f"not a group's number: {name!r:.60}")
     return int(name)
 

@@ -191,7 +191,7 @@ class Scan:
         first = client._runtime.first
         # An embedded store makes no first attempts. Only the loop lets more than `CALLS_AT_ONCE` requests take turns, and
         # only it can ask the controllers while the shards are unknown.
-        if first is None or len(wanted) > CALLS_AT_ONCE or not client._router.shard_count:
+        if first is None or len(wanted) > CALLS_AT_ONCE:
             return False
         limit = client._deadline(self._deadline)
         in_flight = {shard: client._in_flight[client._router.owner(shard)] for shard in wanted}
