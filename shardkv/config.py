@@ -218,6 +218,7 @@ class ShardConfig(_Indexed):
     def from_json(cls, text: str | bytes) -> ShardConfig:
         """Parse the text of `to_json`. Raises `ValueError`, which says what is wrong."""
         try:
+            # Given bytes, `json` would also accept UTF-16 and UTF-32.
             value = json.loads(text if isinstance(text, str) else text.decode(), object_pairs_hook=_unique)
         except json.JSONDecodeError as error:
             raise ValueError(f"not JSON: {error}") from error

@@ -37,7 +37,8 @@ def decode_puts(data: bytes) -> Transact | None:
     if not data.startswith(_BEGIN) or not data.endswith(_END):
         return None
     major, count, at = read_head(data, len(_BEGIN))
-    if major != 4 or not 0 < count <= MAX_STEPS or data[at : at + 2] != _STEP:  # 4 is CBOR's array
+    # 4 is CBOR's array. The loop below reads at least one step. `_STEP` has two bytes, and `_NEXT` three.
+    if major != 4 or not 0 < count <= MAX_STEPS or data[at : at + 2] != _STEP:
         return None
     steps: list[SetStep] = []
     at += 2
@@ -62,6 +63,7 @@ def decode_puts(data: bytes) -> Transact | None:
             at = begin + size
             key = data[begin:at]
 
+            # The same three forms, whose order does not matter. None of them can exceed the limit for a value.
             value_head = data[at]
             if value_head == 0x58:
                 begin = at + 2

@@ -270,7 +270,7 @@ def page_of(reply: Reply) -> Page:
         ):
             rows.append(tuple.__new__(Row, row))  # in half the time of the constructor
         else:
-            _row(row)  # raises, unless the key has expired
+            _row(row)  # raises, unless the value is None: so a peer lists a key that has expired
     if not _flag(more, "whether more rows follow"):
         return Page(rows, None)
     if key is None:  # the scan would not know where to continue

@@ -32,7 +32,7 @@ def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | S
     else:
         words = [*positional, *named]
     head = [start] if isinstance(start, str) else map(_quoted, start)
-    return " ".join([*head, *words]).strip()
+    return " ".join([*head, *words]).strip()  # `start` is "" if only the end of a command is wanted
 
 
 def _option_words(name: str, given: Word | Sequence[Word] | None) -> list[str]:
@@ -68,7 +68,7 @@ def _text(word: Word) -> str:
     if isinstance(word, int):
         return str(word)
     text = os.fsdecode(word)
-    # A leading "-" would be taken for an option, and "~" for a home directory.
+    # A leading "-" would be taken for an option. Quotes do not protect "~", because shardkv expands it itself.
     return f"./{text}" if isinstance(word, os.PathLike) and text.startswith(("-", "~")) else text
 
 

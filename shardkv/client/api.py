@@ -195,6 +195,7 @@ class Client(ClientCore):
         rows = [as_read(result) for result in done.results]
         if lock is not None:
             lock_row = rows.pop(0)
+            # The lock has expired or was released, or it has another holder. Then the key's version does not matter.
             if lock_row is None or lock_row.version != checks[-1].version:
                 raise LockLost(f"the lock {checks[-1].key!r:.60} was lost")
         if not rows:  # the lock was the only check, so the reply contradicts itself

@@ -89,6 +89,7 @@ class AsyncioDriver:
             if has_write:
                 # Notice first if the server has closed the connection: a write that is not sent surely has no effect.
                 self._wake(wire.read() or ())
+            # The one timer must fire when the first of these calls is late, or at its deadline.
             shortest_wait_s = first_deadline = inf
             for call in peer_calls:
                 call.wire = wire
@@ -110,6 +111,7 @@ class AsyncioDriver:
         if wire is None or not wire.take(self):
             return None
         self._held[peer] = wire
+        # It may still be watched from earlier calls. If it cannot be watched, no reply would be noticed.
         if wire in self._copies or self._watch(wire):
             return wire
         self._give_back(wire)

@@ -174,7 +174,7 @@ class ControllerCaller(GroupCaller):
             return None
         self.likely_leader, reply = asking.replies[max(asking.replies)]
         self.addresses = tuple(dict.fromkeys((*self.addresses, self.likely_leader)))
-        self.denied, self._turned_away = {}, {}
+        self.denied, self._turned_away = {}, {}  # as after any reply of the group
         return reply
 
     async def poll(self, method: int, args: list[Any], age_of: AgeOf) -> list[Any] | None:
@@ -242,6 +242,7 @@ class ControllerCaller(GroupCaller):
         while found is None:
             first = await self.routing()
             found = await self.look(wait_s)  # the others may be up by now, too
+            # The leader has missed the look, for example on a slow link. It counts unless a higher epoch is known.
             if found is None and first._epoch >= self.epoch:
                 found = first
             elif found is None:
@@ -255,7 +256,9 @@ class ControllerCaller(GroupCaller):
         Raises `Unavailable` if new ones answer, but have no leader until the deadline."""
         # Such a caller has no router that keeps the addresses fresh, so `attempt` must ask for them as often as one would.
         self._old_s = FRESH_S
-        may_find_others = self._is_unsure or bool(self.peers())  # other peers may name old controllers and new ones
+        # One address may lead to both old and new controllers: it may be a shard group's peer (`_is_unsure`), or other
+        # `peers` can be asked.
+        may_find_others = self._is_unsure or bool(self.peers())
         has_no_choice = len(self.addresses) + len(self._unheard) == 1 and not may_find_others
         if self._has_chosen or has_no_choice:
             return
@@ -271,6 +274,7 @@ class ControllerCaller(GroupCaller):
             raise self._timed_out(Unavailable, deadline_s)
         # Drop all that have not told the newest epoch, or they would get a call's repeats. The leader names the right ones.
         maybe_old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch}
+        # The leader may have answered only `routing`, which records no epoch. And one address must remain.
         maybe_old.discard(self.likely_leader)
         # One that has told no epoch at all may be new, so `ask_all` goes on asking it.
         self._unheard = tuple(sorted({*self._unheard, *maybe_old} - self._epochs.keys()))
@@ -280,6 +284,7 @@ class ControllerCaller(GroupCaller):
     def _search(self) -> None:
         if trio.current_time() >= self._searched_at + SILENT_S:
             self._searched_at = trio.current_time()
+            # The group of a guide is not known, so the call names none.
             peers = [*self.peers(), *((None, address) for address in sorted(self._guides))]
             first = self._turns * PEERS_AT_ONCE
             self._turns += 1
@@ -302,7 +307,9 @@ class ControllerCaller(GroupCaller):
         timeout_s = 2 * ALL_S if gid is None else ATTEMPT_S  # a call without a group needs a new connection
         try:
             body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
-            if gid is not None and code_in(body) is Code.NOT_LEADER:  # an empty peer speaks only for itself
+            # A peer with an empty directory answers NOT_LEADER for its group, but names the controllers in a call without a
+            # group. It has no stored addresses, so its own replace none.
+            if gid is not None and code_in(body) is Code.NOT_LEADER:
                 return await self._learn(None, address, replace=False)
             told = controllers_in(body)
         except (CallFailed, CodecError):

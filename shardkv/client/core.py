@@ -175,8 +175,9 @@ class ClientCore:
         try:
             with _until(limit, began) as scope:
                 shard = await finder.start()
-                # If the deadline is over already, end here: a write that is not sent raises `Unavailable`, not `Maybe`. A
-                # `begun` one is sent already, and without a deadline there is no `scope`.
+                # If the wait for the loop has used up the deadline, end here: a write that is not sent raises
+                # `Unavailable`, not `Maybe`. A `begun` one is sent already. Without a deadline there is no `scope`. A
+                # deadline of 0 had no time to use up: its write goes on until it has to wait, and so may be sent.
                 if limit and begun is None and scope.cancel_called:
                     await trio.lowlevel.checkpoint()
                 if write is None:
@@ -194,6 +195,7 @@ class ClientCore:
                     # A crowded group has so many attempts in progress that more would only time out. Urgent writes, such
                     # as a lock's renewal, skip the line. A `begun` one is sent already.
                     if group.is_crowded and not self._is_urgent and begun is None:
+                        # A write with a place in a session has its own line, since a lock may wait for that place.
                         await group.wait_turn(in_session=write.session is not None)
                     reply = await write.attempt(group, begun)
                     begun = None

@@ -95,6 +95,7 @@ class Request(Generic[T]):
 
     def _aim(self, group: GroupCaller | None, method: int) -> bool:
         limit = self._limit
+        # Only the loop can find the group, wait in a crowded one's line, and end a call that has no time at all.
         if group is None or group.is_crowded or not (limit is None or limit > 0):
             return False
         notice_fork()  # or the driver could find a connection of the parent
@@ -120,7 +121,7 @@ class Request(Generic[T]):
         is_timely = now - call.began < self._wait_s
         if self.is_over:
             self._group.replied(self._server, method, now, now - call.began if is_timely else None)
-            if now >= self._first.router.look_at:
+            if now >= self._first.router.look_at:  # no timer refreshes the configuration, so calls do
                 self._first.driver.soon(partial(self._first.router.look, self._group))
         elif call.sent:
             self._begun = Begun(self._group, self._server, call.began if is_timely else now - self._wait_s, call.resume)
@@ -171,6 +172,7 @@ class Request(Generic[T]):
         call = self._call
         call.drop()
         self.leave()
+        # Count the silence against the peer. An attempt that was `_begun` for the loop is judged there.
         if call.sent and not call.answered and self._begun is None:
             self._group.gave_up(self._server, call.began, min(self._first.driver.now() - call.began, self._wait_s))
 
@@ -284,7 +286,8 @@ class FirstAttempts:
     ) -> bool:
         """Make the first attempts of some reads or some writes at once, and `then` await what takes their results, and lets
         the others `go_on`. `sizes` are for `InFlightBytes`. False if they cannot all leave now: then nothing was done."""
-        # One call may have only `CALLS_AT_ONCE` requests on their way. More must take turns, which needs the loop.
+        # A call on no keys has nothing to send. With more than `CALLS_AT_ONCE`, requests must take turns, which needs the
+        # loop.
         if not 0 < len(requests) <= CALLS_AT_ONCE or not all(request.aim() for request in requests):
             return False
         try:

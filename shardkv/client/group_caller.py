@@ -293,7 +293,8 @@ class GroupCaller:
             waited_s = trio.current_time() - began
             if attempt is None:  # cancelled
                 self.gave_up(server, began, waited_s)
-            # A long wait in vain earns a repeat. Otherwise a client that has used all its repeats could only wait.
+            # A wait in vain earns a repeat. Otherwise a client that has used all its repeats could only wait. It must be as
+            # long as a whole attempt (but for rounding), or calls with short deadlines would undo the limit.
             waited_in_vain = attempt is None or attempt.timed_out
             if waited_in_vain and waited_s > ATTEMPT_S - 1e-6:
                 self._repeats = min(self._repeats + 1, REPEATS_MAX)
@@ -301,6 +302,7 @@ class GroupCaller:
             self.why = attempt.why
             # One peer may not know a new token yet, so all must deny it. And `Refused` promises that nothing was done.
             if attempt.denied and not attempt.uncertain and len(self.denied) >= len(self.addresses):
+                # Keep an earlier time, or a program that goes on calling would postpone it for ever.
                 self._forget_at = min(self._forget_at, trio.current_time() + ATTEMPT_S)
                 raise Refused(attempt.why)
         return attempt
@@ -384,7 +386,7 @@ class GroupCaller:
         now = trio.current_time()
         self.replied(server, request.method, now, now - began)
         if code is Code.NOT_YET:
-            # This peer has not applied the shard's freeze yet, and may be cut off for long. Any other can serve the page.
+            # This peer has not applied the freeze yet, and may be cut off for long. Any that has can serve the page.
             self._next_after(server)
         return Attempt(answer, False, "")
 
@@ -406,7 +408,7 @@ class GroupCaller:
 
     def _redirect(self, server: str, leader: str | None) -> None:
         """Turn to the leader that `server` has named, or to the next peer if it knows no other leader."""
-        if leader is None or leader == server:
+        if leader is None or leader == server:  # to follow its own address would only ask it again
             self._next_after(server)
             return
         self.likely_leader = leader
@@ -545,6 +547,8 @@ class _RepeatedRequest:
     def _wait(self, nursery: trio.Nursery, server: str, began: float, reply: Awaitable[Any]) -> None:
         self._out += 1
         self._sent[server] = began
+        # `is_moving` exists only on a network of connections. On one of messages, a page may be lost and is asked for
+        # again.
         if self._caller.is_moving and self._request.method in _PAGES:
             self._holding.add(server)
 
@@ -580,7 +584,7 @@ class _RepeatedRequest:
             elif repeat_at <= trio.current_time():
                 server = self._repeat(nursery, server)
                 repeat_at += gap_s
-                gap_s *= 1.25
+                gap_s *= 1.25  # a greater factor would spare a slow group more, and make up for a lost frame later
             with trio.move_on_at(repeat_at):
                 peer, attempt = await self._next.receive()
                 self._out -= 1
@@ -593,11 +597,13 @@ class _RepeatedRequest:
                 if attempt.unreachable:
                     self._gone.add(peer)
                     if self._gone >= set(caller.addresses):  # more requests would only delay the end of this attempt
-                        if attempt.denied and self._out:  # wait, to know for sure that none has taken effect
+                        # A denial becomes `Refused` only if no request may have taken effect, so wait for the others.
+                        if attempt.denied and self._out:
                             repeat_at = inf
                             continue
                         return replace(attempt, uncertain=uncertain or self._out > 0)
-                # The failure may have changed the likely leader. Ask that peer at once, unless it was just asked.
+                # The failure may have changed the likely leader. Ask that peer at once, unless the attempt's time is over,
+                # or its reply to the last request is not late yet.
                 leader_asked_at = self._sent.get(caller.likely_leader, -inf)
                 if not attempt.timed_out and trio.current_time() - leader_asked_at > request.late_s:
                     self._send(nursery, caller.likely_leader)

@@ -458,7 +458,8 @@ class _Hold:
                     await self._wait_in_queue()
                 asked = _now()
                 token: int | None = await self._try()  # 0: somebody else has the lock. None, below: the try has failed
-                # The lock's time counts from `asked`. After a slow answer, too little of it is left for a renewal.
+                # The lock's time counts from `asked`. If the answer took more than half of it, a renewal that is as slow
+                # would come too late, so renew before the block begins.
                 if token and asked.age_s() > self._sure_s / 2:
                     asked = _now()
                     if not await self._prolong(token):
@@ -476,7 +477,7 @@ class _Hold:
                 return
             is_held_by_another = token == 0
             if not is_held_by_another:
-                if token is not None:
+                if token is not None:  # the lock was given, but its time is over already
                     self._why = "they answer too slowly for its ttl"
                 if repeats_calls.get():  # without a deadline, no error would ever tell the cause
                     self._client._router.waits.warn(f"the lock {self._key!r:.60} is not given: {self._why}", refusal)
@@ -511,7 +512,8 @@ class _Hold:
             self._news.held_at = -inf
             return int(done.results[0])
         holder: Versioned | None = done.results[0]
-        # This try has stored nothing, but an earlier one without a reply still may.
+        # This try has stored nothing, but an earlier one without a reply still may. The failed check shows that the key
+        # exists, so only a faulty server gives None.
         if holder is None or holder.value != self._value:
             self._may_be_stored, self._news.held_at = before, trio.current_time()
             return 0
@@ -543,6 +545,7 @@ class _Hold:
             if self._news.watch is watch:  # a caller that is cancelled hands its turn on at once
                 self._news.watch = None
             if watch._is_answered:
+                # It is infinite if the next caller has got the lock meanwhile, and must stay so.
                 self._news.held_at = max(self._news.held_at, trio.current_time())
 
     async def _keep(self) -> None:

@@ -238,7 +238,8 @@ class _Batches(Generic[T]):
     async def _in_caller(self, keys: Sequence[bytes]) -> bool:
         """Do the call with first attempts. Return False, with nothing done, unless all batches can leave at once."""
         first = self._client._runtime.first
-        # An embedded store makes no first attempts. The number of shards is 0 until the loop has asked the controllers.
+        # Some clients make no first attempts, such as an embedded store's. The number of shards is 0 until the loop has
+        # asked the controllers.
         if first is None or not self._shard_count or len(keys) > CALLER_KEYS:
             return False
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
@@ -476,9 +477,9 @@ class _Gets(_Batches[Versioned | None]):
                 self._found[key] = result
                 if result is not None:
                     size_bytes += len(result.value)
-            elif result is Code.LATER and key is not keys[0]:  # usually the reply was full
+            elif result is Code.LATER and key is not keys[0]:  # the reply was full
                 postponed.append(key)
-            else:  # its shard has moved. A postponed first key gets a GET too, so that each round makes progress
+            else:  # its shard has moved. Only a faulty peer postpones the first key: a GET then ensures progress
                 elsewhere.append(key)
         in_flight.learn_size(size_bytes)
         keys_per_reply = len(keys) - len(postponed)

@@ -120,7 +120,7 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
         if looks_like_address and not folder.exists():
             raise  # say what is wrong with the address, and not that a directory is missing
         addresses, cluster = read_contact(folder)
-        options = {**options, "cluster": cluster}
+        options = {**options, "cluster": cluster}  # the directory says which cluster is meant, whatever the option says
     if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
         # With None instead of "", `connect` would look for an authority again, without knowing this directory.
         options = {**options, "token": _Unshown(token.text), "ca": token.ca or ""}

@@ -259,6 +259,8 @@ class Router:
     def _is_outdated(self, hint: Hint) -> bool:
         """Return whether the hint names a group that may have been given up since. Its old peers might still answer."""
         routing = self._routing
+        # A group with addresses is in use. The None and `or 0` are for the type checker: hints come only after the first
+        # configuration, and only those that name a group get here.
         if routing is None or routing.addresses.get(hint.gid or 0):
             return False
         # A group that is listed without addresses was given up. An unlisted one may have joined in a later change.

@@ -86,6 +86,8 @@ class _Merge:
         for shard in self.wanted:
             page, after = self.arrived[shard]
             unmerged = held[shard].rows + page if shard in held else page
+            # `_wanted` reads ahead from half a page on. Earlier would keep more rows in memory; later, fewer pages would be
+            # read together.
             held[shard] = _Held(unmerged, after, len(page) // 2)
         end = _end_of_step(held)
         merged: list[Row] = []
@@ -189,8 +191,8 @@ class Scan:
         """Read these pages with first attempts. Return False, with nothing done, unless all requests can leave at once."""
         client = self._client
         first = client._runtime.first
-        # An embedded store makes no first attempts. Only the loop lets more than `CALLS_AT_ONCE` requests take turns, and
-        # only it can ask the controllers while the shards are unknown.
+        # Some clients make no first attempts, such as an embedded store's. `together` would decline more than
+        # `CALLS_AT_ONCE` requests, so they are not even made.
         if first is None or len(wanted) > CALLS_AT_ONCE:
             return False
         limit = client._deadline(self._deadline)
@@ -228,7 +230,7 @@ class Scan:
         return self._client._page(shard, start, self._stop, most, self._deadline)
 
     def _most_rows(self, merge: _Merge) -> int:
-        return min(merge.left or self._page_rows, self._page_rows)
+        return min(merge.left or self._page_rows, self._page_rows)  # None without a limit; at 0 the scan has ended
 
 
 async def _each(shards: Iterable[int], read: Callable[[int], Awaitable[None]]) -> None:

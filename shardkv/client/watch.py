@@ -366,6 +366,7 @@ class Watch:
         versions, position = shard.versions, answer.position
         changes = [one for one in answer.changes if not shard.was_read or versions.get(one.key, 0) != one.version]
         for key, _, version, _ in changes:
+            # Version 0 is a removal. It is kept while `_learn` runs, or an older page could bring the key back.
             if version or shard.learning is not None:
                 versions[key] = version
             else:

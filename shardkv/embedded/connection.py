@@ -196,7 +196,8 @@ class Connection(InProcess):
     def _hand_off(self, command: KeyCommand, deadline_s: float | None) -> list[Any] | None:
         """Give a write to the writer thread, and wait for its reply. Return None if the caller must send a request."""
         assert isinstance(self._store, SharedKvServer)
-        # A commit has failed (`_over`), this process was forked, or the files were deleted: a request raises the right error.
+        # The engine has failed or is closed (`_over`), this process was forked, or the files were deleted: a request raises
+        # the right error. To check only the data file is cheaper, and enough to lose no write.
         if self._store._engine._over or self._process != os.getpid() or self._server.is_gone(only_data=True):
             return None
         handoff = Handoff(command)
@@ -216,7 +217,7 @@ class Connection(InProcess):
         # client, a daemon thread ends here, without a traceback.
         loop.end_a_daemon()
         if self._is_closed or self._server.over:
-            raise Maybe(self._server.over or _CLOSED)
+            raise Maybe(self._server.over or _CLOSED)  # also if it was withdrawn: the same error as in `call`
         # `waited_s` is 0 unless the writer is waiting for the write lock, which another process may hold.
         why = blocked_text(self._server.folder) if self._store.waited_s() else "the disk is slow"
         kind = Unavailable if is_withdrawn else Maybe  # the writer may still commit a write that it has claimed
@@ -226,6 +227,7 @@ class Connection(InProcess):
         """Wait for a handoff's outcome. Return None at the deadline, or when the client or its server has ended."""
         while True:
             try:
+                # Nothing wakes this thread when the client or its server ends, so it looks every `ASK_S`.
                 return handoff.outcome.get(timeout=max(0, min(deadline - time.monotonic(), ASK_S)))
             except Empty:
                 if time.monotonic() >= deadline or self._is_closed or self._server.over:

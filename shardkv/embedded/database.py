@@ -137,7 +137,8 @@ def _open_present_files(
     while True:
         before = list(map(identity_at, places_of(folder / STATE)))
         database = Database(folder, _open(folder, shared, now, keep_waiting))
-        # A file that was missing before (None) is fine: the opening creates the lock files.
+        # A file that was missing before (None) is fine: the opening creates the lock files. One that is missing now was
+        # deleted meanwhile.
         if all(new and old in (new, None) for old, new in zip(before, database.identities, strict=True)):
             return database
         with no_fork():
@@ -162,6 +163,7 @@ def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Ca
     common: Common
     with ExitStack() as locked, ExitStack() as undo:
         if shared:
+            # Processes join one at a time, because the first one checks and repairs the file, and starts the clock.
             locked.enter_context(write_lock(folder / STATE, keep_waiting))
         # A child would keep the file locks of a half-open database, and shut out other processes.
         locked.enter_context(no_fork())

@@ -231,7 +231,7 @@ class DirectKvServer(KvServer):
         except StoreError:  # nothing is written yet, and the request reports the error
             return None
         changes = contents.recent.between(record.changes, contents.changes)
-        if changes is None:  # not all changed keys are known, and watches need them
+        if changes is None:  # `recent` keeps a limited number of changed keys, and watches need all
             return None
         # The write adds keys with a ttl while expired ones pile up. Only a request is followed by the EXPIREs to keep up.
         if contents.expiring and self.machine._debt.has_backlog:
@@ -253,7 +253,9 @@ class DirectKvServer(KvServer):
     def _takes(self, command: Transact) -> bool:
         """Return whether a request with this transaction would be applied."""
         try:
-            # The limits on keys, values and steps are checked by the decoder, which a direct commit would skip.
+            # The limits on keys, values and steps are checked by the decoder, which a direct commit would skip. A request
+            # applies what the decoder returns, so that must be the same. It is refused if one of its steps is newer than
+            # the store's feature level.
             data = encode_command(command)
             return (
                 len(data) <= COMMAND_BYTES_MAX and decode_command(data) == command and level_of(command) <= self._level
@@ -269,7 +271,8 @@ class DirectKvServer(KvServer):
             expiry_ms = max(contents.next_expiry_ms - contents.ahead_ms, self.machine._expire_after_ms)
             if (alarm := self._alarm) is not None and alarm.time_ms <= expiry_ms:
                 expiry_ms = None
-        # A direct commit may leave the file shorter than its full length. Only the writer thread may extend it.
+        # A direct commit may leave the file shorter than its full length. Only the writer thread may extend it. `_shared`
+        # is the engine on which threads take turns: with `shared=True` it is not `writable`, and no commit is direct.
         short = self._common.writable is self._shared and self._shared.is_short()
         # An open request may be a watch, and the servers of other loops have watches and alarms of their own.
         if self._requests or expiry_ms is not None or short or len(self._common.servers) > 1:

@@ -93,6 +93,7 @@ class SharedClock(GroupClock):
         """Advance and publish the clock, and return the time of a commit. The caller holds the write lock."""
         self._own._known = self._published()
         time_ms = self._own.time_ms()
+        # On a full disk the new time may not be published. Then use the one that the other processes see.
         return time_ms if self._publish() else self.followed_ms()
 
 
@@ -131,7 +132,7 @@ class SharedCommon(Common):
             recent = self.recent[0]
             if recent.last < upto:
                 found = self._read_ring(max(recent.last, upto - RECENT_KEYS) + 1, upto)
-                if recent.last != upto - len(found):
+                if recent.last != upto - len(found):  # the ring has lost some, and `RecentKeys` can have no gap
                     recent = RecentKeys(recent.scope, upto - len(found))
                 recent.add_all(found)
                 self.recent[0] = recent
@@ -211,7 +212,7 @@ class SharedKvServer(DirectKvServer):
         """Return whether a watch or a lock waits for a key whose time has come.
 
         Other keys may stay long: each is read once."""
-        if not (self.watchers and (watches := frozenset(self.watchers.waiting))):
+        if not (self.watchers and (watches := frozenset(self.watchers.waiting))):  # None until the server sets them
             return False
         keys = {watch.prefix for watch in watches if watch.exact}
         prefixes = tuple(watch.prefix for watch in watches if not watch.exact)
@@ -230,6 +231,7 @@ class SharedKvServer(DirectKvServer):
                 if key in keys or key.startswith(prefixes):
                     return True
             # No later commit can give a key an expiry before the shard's stored time, so up to that the result stays true.
+            # But nothing after `now_ms` was looked at.
             self._unwatched = watches, txn.txnid, now_ms, min(now_ms, record.time_ms)
         return False
 
@@ -273,6 +275,7 @@ class SharedKvServer(DirectKvServer):
             for handoff in claimed:
                 handoff.outcome.put([])  # its caller then sends a request, which may still delete
         except Exception as failure:  # noqa: BLE001  # tidy: whatever stops a commit is fatal to the store
+            # Allow no further commit. Callers whose handoffs were not claimed notice that the server has ended.
             self._engine.fence()
             self._soon(self._on_fatal, failure)
             for handoff in claimed:

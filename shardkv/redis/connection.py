@@ -239,7 +239,7 @@ class Connection:
         if self._next:
             size += size_of(self._next)
         if not self.closed.is_set():
-            self.server.arriving.note(self, size)
+            self.server.arriving.note(self, size)  # the server forgets a closed one, which would then count for ever
 
     def _resume(self) -> None:
         self.resumes = True
@@ -261,6 +261,7 @@ class Connection:
                 break
             if (words := self._next_or_end()) is None:  # the reader has no complete command
                 if self._ahead:  # no event will come for bytes that have left the socket
+                    # As much as `_read` would take. A long word comes in one piece, because each `feed` copies it.
                     size = max(RECEIVE_BYTES, self.reader.wanted)
                     self.reader.feed(bytes(self._ahead[:size]))
                     del self._ahead[:size]

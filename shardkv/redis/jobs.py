@@ -51,7 +51,7 @@ async def _get_some(client: Client, keys: Sequence[bytes]) -> list[KeyRead | Non
     `KvError`."""
     if len(keys) > 1:
         reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
-        if rows := read_result(reply, reads_of):
+        if rows := read_result(reply, reads_of):  # empty if this group does not serve the first key
             return rows
     reply = await client._read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
     row = get_result(reply)
@@ -123,7 +123,7 @@ class Job:
                 owner, step = self._steps[number]
                 try:
                     groups[self._client._router.owner(key_bytes(step.key))].append(number)
-                except Refused as refused:
+                except Refused as refused:  # the key is too long
                     self._fail([owner], refused)
             await call_each(map(tuple, groups.values()), self._get_in_group)
             if self._size > REPLY_BYTES:
@@ -144,6 +144,7 @@ class Job:
     async def _find_ttl(self, number: int) -> None:
         owner, step = self._steps[number]
         try:
+            # An `ExpiryStep` asks for the moment at which the key expires, any other for the time that is left.
             key, method = key_bytes(step.key), Method.EXPIRY if isinstance(step, ExpiryStep) else Method.TTL
             ms = read_result(await self._client._read(method, [key], key), ttl_ms_of)
             # Give the result that the step would have in a transaction. For a missing key it stays None.
@@ -208,7 +209,9 @@ class Job:
         if len(by_action) > 1:  # only the wrong command is to get the error
             return list(by_action.values())
         only_deletes = all(isinstance(self._steps[number][1], DeleteStep) for number in numbers)
-        if only_deletes and len(numbers) > 1:  # the values may be too large for one transaction
+        # A transaction may read only so many bytes, and the values that it deletes count. DEL need not be atomic, unlike
+        # the other writes.
+        if only_deletes and len(numbers) > 1:
             half = len(numbers) // 2
             return [numbers[:half], numbers[half:]]
         return []

@@ -129,7 +129,8 @@ class CommandReader:
         self._count = self.wanted = 0
         if self._skipped:
             self._skipped = 0
-            # The server must know if it was a WATCH, and words its error by the cause.
+            # The server must know if it was a WATCH, and words its error by the cause. The first word may be huge, or
+            # skipped itself. Any bound above the length of "WATCH" would do.
             self.too_long_name = words[0][:NUMBER_BYTES] if words else b""
             self.was_dropped = self._drops
             self._drops = False

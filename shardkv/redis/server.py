@@ -423,7 +423,8 @@ class RedisServer:
         # Not queued here: what controls the transaction or ends the connection, a script (`_run` queues its action), and
         # `TOO_LONG`, whose error must abort the transaction.
         if is_in_multi and name not in _NOT_QUEUED:
-            # None of these can be a step of one transaction: those on all keys need several calls.
+            # Commands on all keys need several calls, so they cannot be in one transaction. AUTH and HELLO may change the
+            # token, but each command's role is checked when it is queued, and one client sends them all.
             if name in self._calls.table or name in (b"AUTH", b"HELLO"):
                 raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
             return multi.queue(connection, Queued(entry.do, words, name in self._actions))
@@ -436,7 +437,7 @@ class RedisServer:
 
     def _allow(self, connection: Connection, needed: Role) -> None:
         """Raise `RedisError` if the client's token does not give this role, or not any more."""
-        if self._access is not None and needed:
+        if self._access is not None and needed:  # `Role.NOBODY` is 0: AUTH, HELLO and QUIT need no token
             found = self._access.find(connection.token)
             if found is None:
                 raise RedisError("NOAUTH Authentication required. The password is a token of this cluster")
@@ -446,6 +447,7 @@ class RedisServer:
 
     def _act(self, connection: Connection, action: Action) -> None:
         actions = [in_database(action, connection.database)]
+        # More commands have come. `busy` tells `begin` that a bug from here on may have lost some of them.
         if connection.reader.waiting:
             connection.busy = True
             self._add_similar(connection, actions)
@@ -525,6 +527,7 @@ class RedisServer:
             return None
         # No method reads these steps: they write.
         if read is None:
+            # A single step, the usual case, is spared the hashing of its key.
             if len(steps) > 1 and len({router.shard_of(step.key) for step in steps}) > 1:
                 return None  # a transaction stays in one shard
             command = joined(steps)
@@ -538,6 +541,7 @@ class RedisServer:
 
     def _answer(self, connection: Connection, actions: Sequence[Action], replies: list[Any]) -> None:
         """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
+        # A write cannot be done again. Replies of up to `RECEIVE_BYTES` do not count as unread.
         if actions[0].read and self.unread.full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
             self._start(connection, partial(self._ask_client, connection, actions, large=True))
         else:
@@ -550,12 +554,13 @@ class RedisServer:
             return await Job(connection.client, actions, connection.closed.is_set).replies()
 
         keys = [step.key for action in actions for step in action.steps]
-        most_keys_if_small = 1 if actions[0].read else STEPS_TOGETHER  # each key that is read may bring 1 MiB
+        # Each key that is read may bring 1 MiB. Writes are small while `Job` needs one transaction in a shard for them.
+        most_keys_if_small = 1 if actions[0].read else STEPS_TOGETHER
         large = large or len(keys) > most_keys_if_small
         try:
             replies = await (self._shares[connection.token].run(size_of(keys), job) if large else job())
         except KvError as error:
-            replies = [error_of(error)] * len(actions)
+            replies = [error_of(error)] * len(actions)  # a precaution: `Job` makes replies of its calls' errors
         except RedisError as error:
             replies = [RedisError(*error.args)] * len(actions)  # see `begin`
             if isinstance(error, ReplyTooLarge) and len(actions) > 1:  # we have joined them, and each may fit alone
@@ -717,7 +722,7 @@ class RedisServer:
         command = Transact(checks, tuple(step for action in actions for step in action.steps))
         if not (checks or command.steps):  # no key is involved, so no group need be asked
             return answers(actions, [])
-        if len(checks) + len(command.steps) > MAX_STEPS:
+        if len(checks) + len(command.steps) > MAX_STEPS:  # no group would take it
             raise RedisError(TOO_MANY_STEPS)
         with suppress(RedisError):  # the token may only read
             self._allow(connection, Role.WRITE)
@@ -748,5 +753,6 @@ def _shard_of(router: Router, action: Action) -> int | None:
 
 def _finish_actions(connection: Connection, actions: Sequence[Action], replies: Sequence[Any]) -> None:
     connection.finish(
+        # There are no replies if the actions are done again `one_by_one`.
         [loudly(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]
     )
