@@ -177,7 +177,7 @@ class ClientCore:
                 shard = await finder.start()
                 # If the wait for the loop has used up the deadline, end here: a write that is not sent raises
                 # `Unavailable`, not `Maybe`. A `begun` one is sent already. Without a deadline there is no `scope`. A
-                # deadline of 0 had no time to use up: its write goes on until it has to wait, and so may be sent.
+                # deadline of 0 skips this too: its write is cancelled only in the attempt, and so raises `Maybe`.
                 if limit and begun is None and scope.cancel_called:
                     await trio.lowlevel.checkpoint()
                 if write is None:
