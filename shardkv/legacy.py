@@ -4,7 +4,7 @@
     pytest -p shardkv.legacy
     python -m shardkv.legacy PROGRAM.py ARGUMENTS  or: -m MODULE ARGUMENTS
 
-A package of your own with one of these names stays yours. See `docs/operating/first-release.md`.
+A package of your own with one of these names stays yours. See `docs/reference/older-versions.md`.
 """
 
 from __future__ import annotations

@@ -32,6 +32,7 @@ SAVED_AS = re.compile(r"Save it as `(\S+)`:\n\n\Z")
 CODE = re.compile(r"  # (?:fails|exit code (\d))")
 
 ELSEWHERE = {
+    "certificates.md": "tests/tools/cluster/test_operating.py",
     "simulated-network.md": "tests/tools/testkit/world/test_page.py",
     "testing-asyncio.md": "tests/tools/testkit/world/test_page.py",
     "testing-libraries.md": "tests/tools/testkit/world/test_page.py",
@@ -59,6 +60,7 @@ OWN_ADDRESSES = (
 """Pages that make a cluster at addresses which they name. It gets ports that are free."""
 
 COMPARED = {
+    "deploying.md": samples.RUN,
     "quorum-loss.md": samples.RUN,
     "using-it.md": samples.RUN,
 }

@@ -26,7 +26,7 @@ MAIN = "shardkv.__main__"
 # The same for the module that brings back the first release's import names. It counts as a part of tools/.
 LEGACY = "shardkv.legacy"
 # Where these import names may stand in texts.
-OLD_IMPORT_NAMES = ("tools/legacy/", "tests/releases/", "tests/surface/", "docs/operating/first-release.md")
+OLD_IMPORT_NAMES = ("tools/legacy/", "tests/releases/", "tests/surface/", "docs/reference/older-versions.md")
 # These are imported through links in shardkv/, and by no other name.
 LINKED = tuple(house for house in HOUSES if house != "shardkv")
 

@@ -23,7 +23,7 @@ UNHEARD_S = 10.0
 
 
 class Problem(StrEnum):
-    """Why a peer is not doing its part. docs/operating/monitoring.md explains each."""
+    """Why a peer is not doing its part. docs/reference/status.md explains each."""
 
     DEAD = "dead"
     SILENT = "silent"

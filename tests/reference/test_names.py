@@ -23,8 +23,9 @@ from tests.reference import commands_page
 from tests.reference.pages import PAGES, ROOT, code, rows, section, surface
 from tests.surface.names import commands
 
-TODAY = {name: text for name, text in PAGES.items() if name not in ("CHANGELOG.md", "docs/operating/first-release.md")}
-"""The other two also name what earlier releases had."""
+FIRST_RELEASE = "## A cluster of the first release"
+TODAY = {name: text.partition(FIRST_RELEASE)[0] for name, text in PAGES.items() if name != "CHANGELOG.md"}
+"""The changelog and the end of older-versions.md also name what earlier releases had."""
 
 # --- commands --------------------------------------------------------------------------------------------------------
 
@@ -148,11 +149,11 @@ def test_the_table_has_the_variables_of_the_code_and_no_page_has_others() -> Non
 
 def test_the_table_has_the_metrics_and_no_page_has_others() -> None:
     metrics = {name: facts for name, facts in surface("metric").items() if not name.startswith("page ")}
-    table = rows("monitoring.md", "Metrics")
+    table = rows("status.md", "Metrics")
     assert {
         code(name)[0]: [kind, *(f"label={one}" for one in code(labels))] for name, kind, labels, _ in table
     } == metrics
-    assert {code(page)[0] for page, _ in rows("monitoring.md", "Monitoring")} == surface("metric page").keys()
+    assert {code(page)[0] for page, _ in rows("monitoring.md", "Probes and metrics")} == surface("metric page").keys()
     known = {*metrics, *re.findall(r"\bshardkv_\w+", " ".join(surface("pytest")))}
     for name, text in TODAY.items():
         assert set(re.findall(r"\b(shardkv_\w+?)(?:_total|_info)?\b", text)) <= known, name

@@ -50,7 +50,8 @@ class Shell:
 
     def run(self, line: str, code: int = 0) -> str:
         if line.endswith("&"):
-            words = line.rstrip("& ").split()
+            command = line.rstrip("& ")
+            words = words_of(f"exec {command}") if ">" in command else command.split()  # `end` signals this process
             quiet = subprocess.DEVNULL
             self.background.append(
                 subprocess.Popen(words, cwd=self.folder, env=self.environment, stdout=quiet, stderr=quiet)

@@ -1,4 +1,4 @@
-"""What keeps the programs of the first release, b7a370e, working. `docs/operating/first-release.md` says what cannot be kept.
+"""What keeps the programs of the first release, b7a370e, working. `docs/reference/older-versions.md` has the exceptions.
 
 Nothing here warns, and no help or tutorial shows it. New code uses none of it.
 

@@ -46,5 +46,5 @@ def test_a_slowdown_is_named_and_one_noisy_round_is_not():
 
 
 def test_the_default_is_the_last_release():
-    page = (ROOT / "docs/reference/compatibility.md").read_text()
-    assert re.search(r"The releases so far.*?`(\w+)` \([\d.]+\)\.\n", page, re.DOTALL)[1] == LAST_RELEASE
+    page = " ".join((ROOT / "docs/reference/compatibility.md").read_text().split())
+    assert re.search(r"The releases so far.*?`(\w+)` \([\d.]+\)\. ", page)[1] == LAST_RELEASE

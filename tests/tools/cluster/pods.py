@@ -192,7 +192,7 @@ class Pods:
 
     async def follow_page(self, words: str) -> str:
         """Run each `kubectl exec` of the page's block that has these words. Returns the last output."""
-        blocks = re.findall(r"```text\n(kubectl .*?)```", (ROOT / "docs/operating/deploying.md").read_text(), re.DOTALL)
+        blocks = re.findall(r"```text\n(kubectl .*?)```", (ROOT / "docs/operating/services.md").read_text(), re.DOTALL)
         (block,) = [block for block in blocks if words in block]
         for name, line in re.findall(r"kubectl exec (\S+) -- ([^>\n]*)", block):
             code, text = await self.run(line, name)

@@ -18,7 +18,7 @@ import pytest
 import shardkv
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
-from tests.reference.pages import section
+from tests.reference.pages import code, section
 from tests.support.pages import Shell, blocks, typed
 
 pytestmark = [pytest.mark.process, pytest.mark.system]
@@ -29,6 +29,10 @@ SECRETS = "Rotate the secret or the admin token"
 
 def needs(program):
     return pytest.mark.skipif(shutil.which(program) is None, reason=f"{program} is not installed")
+
+
+def move_command(text):
+    return next(line for line in code(text) if line.startswith("mv "))
 
 
 class Three(Shell):
@@ -76,7 +80,7 @@ class Three(Shell):
 @needs("openssl")
 @pytest.mark.parametrize("options", ["", "--tls"])
 def test_the_secret_and_the_token_are_changed_under_load(tmp_path, options):
-    text, three = section("deploying.md", SECRETS), tmp_path / "three"
+    text, three = section("certificates.md", SECRETS), tmp_path / "three"
     with Three(tmp_path, options) as cluster:
         cluster.begin()
         old = [(three / name).read_text().strip() for name in ("cluster.secret", "admin.token")]
@@ -98,7 +102,7 @@ def test_the_secret_and_the_token_are_changed_under_load(tmp_path, options):
             for name in PEERS:
                 cluster.stop(name)
                 cluster.start(name)
-            cluster.run(re.findall(r"`(mv .*?)`", text)[0])
+            cluster.run(move_command(text))
             cluster.until_well()
         finally:
             done.set()
@@ -114,12 +118,12 @@ def test_the_secret_and_the_token_are_changed_under_load(tmp_path, options):
 
 @needs("openssl")
 def test_they_are_changed_in_a_cluster_of_up(tmp_path):
-    text, shell = section("deploying.md", SECRETS), Shell(tmp_path)
+    text, shell = section("certificates.md", SECRETS), Shell(tmp_path)
     shell.environment["SHARDKV_DIR"] = "three"
     try:
         shell.run("shardkv up --detach --ctrl-peers 1 --groups 1 --replicas 1 && shardkv put key 1 && shardkv down")
         old = [(tmp_path / "three" / name).read_text().strip() for name in ("cluster.secret", "admin.token")]
-        for line in (*typed(text), re.findall(r"`(mv .*?)`", text)[0], "shardkv up --detach", "shardkv get key"):
+        for line in (*typed(text), move_command(text), "shardkv up --detach", "shardkv get key"):
             shell.run(line)
         for former in old:
             ask = f"shardkv status --connect {need_manifest(tmp_path / 'three').controllers[0]}"
@@ -151,7 +155,7 @@ def test_peers_live_within_their_limits_and_a_paused_one_does_not_count(tmp_path
 
 @needs("systemd-analyze")
 def test_systemd_accepts_the_unit(tmp_path):
-    (unit,) = blocks(section("deploying.md", "Run peers with systemd"), "ini")
+    (unit,) = blocks(section("services.md", "Run peers with systemd"), "ini")
     unit = unit.replace("/opt/shardkv/bin", str(Path(sys.executable).parent))
     for text, fine in ((unit, True), (unit.replace("KillMode", "KillMood"), False)):
         (tmp_path / "shardkv@.service").write_text(text)
