@@ -36,7 +36,8 @@ ELSEWHERE = {
     "simulated-network.md": "tests/tools/testkit/world/test_page.py",
     "testing-asyncio.md": "tests/tools/testkit/world/test_page.py",
     "testing-libraries.md": "tests/tools/testkit/world/test_page.py",
-    "simulated-disks.md": "tests/tools/testkit/world/test_page.py",
+    "crash-sweeps.md": "tests/tools/testkit/world/test_page.py",
+    "world.md": "tests/tools/testkit/world/test_page.py",
     "other-test-tools.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",
     "recipes.md": "tests/tools/loading/test_recipes.py",
@@ -50,7 +51,7 @@ STORIES = ("what-happened.md",)
 CLUSTER = ("inspect.md", "point-in-time.md", "disk-failure.md", "backup.md", "moving-shards.md")
 """Pages on a running cluster in shardkv-data, in an order in which one cluster does for all."""
 
-NEEDS = {"crash-sweeps.md": "strace", "powercut.md": "strace"}
+NEEDS = {"powercut.md": "strace"}
 """Pages that need a program which may be missing."""
 
 OWN_ADDRESSES = (

@@ -187,4 +187,4 @@ def commit(words):
 
 
 MISSED = {("compute_then_write", "interrupt")}
-"""What real signals find, and sweeps do not. docs/reference/crash-kinds.md describes it."""
+"""What real signals find, and sweeps do not. docs/reference/check-crashes.md describes it."""

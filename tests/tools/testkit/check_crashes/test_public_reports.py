@@ -1,4 +1,4 @@
-"""The public bugs that docs/testing/crash-sweeps.md lists are found in the affected releases, and the fixed releases pass.
+"""The public bugs in docs/reference/check-crashes.md are found in the affected releases, and the fixed releases pass.
 
 The packages come from the registry, and are pinned for Python 3.11.
 """
@@ -64,7 +64,7 @@ def test_python_itself_kept_half_a_pyc_file(which, program, tmp_path):
 
 
 def test_the_page_lists_exactly_these_bugs():
-    page = (CHECKOUT / "docs/testing/crash-sweeps.md").read_text()
+    page = (CHECKOUT / "docs/reference/check-crashes.md").read_text()
     assert sorted(name.lower() for name in re.findall(r"^\| \[(\w+)\]\(https://github", page, re.MULTILINE)) == [
         *DAMAGE
     ]

@@ -1,8 +1,9 @@
-"""The tutorials on simulated hosts: a reader's files and commands in their order, and what they say."""
+"""The pages on worlds and `check_crashes`: a reader's files and commands in their order, and what they say."""
 
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,8 @@ from tests.support.inner_pytest import run_pytest
 from tests.support.samples import assert_is_excerpt
 
 DOCS = Path(__file__).parents[4] / "docs"
-STEP = re.compile(r"(?:(?:Save it as|Change) `(\S+)`:\n\n)?^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+STEP = re.compile(r"(?:(?:Save\sit\sas|Change)\s`(\S+)`:\n\n)?^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+NEEDS_STRACE = pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
 
 
 def changed(program: str, diff: str) -> str:
@@ -25,10 +27,17 @@ def changed(program: str, diff: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("names", "count"), [("simulated-network simulated-disks", 9), ("testing-asyncio", 2), ("testing-libraries", 3)]
+    ("name", "count"),
+    [
+        pytest.param("testing/crash-sweeps.md", 5, marks=NEEDS_STRACE),
+        ("testing/simulated-network.md", 8),
+        ("testing/testing-asyncio.md", 2),
+        ("testing/testing-libraries.md", 3),
+        ("reference/world.md", 1),
+    ],
 )
-def test_the_page_is_true(tmp_path: Path, names: str, count: int) -> None:
-    page = "".join((DOCS / f"testing/{name}.md").read_text(encoding="utf-8") for name in names.split())
+def test_the_page_is_true(tmp_path: Path, name: str, count: int) -> None:
+    page = (DOCS / name).read_text(encoding="utf-8")
     commands, said = 0, ""
     for file, kind, block in STEP.findall(page):
         if file:
