@@ -38,6 +38,7 @@ ELSEWHERE = {
     "testing-libraries.md": "tests/tools/testkit/world/test_page.py",
     "crash-sweeps.md": "tests/tools/testkit/world/test_page.py",
     "world.md": "tests/tools/testkit/world/test_page.py",
+    "cluster-tests.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "other-test-tools.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",
     "recipes.md": "tests/tools/loading/test_recipes.py",
@@ -45,10 +46,13 @@ ELSEWHERE = {
 }
 """Pages whose commands another test runs."""
 
-STORIES = ("what-happened.md",)
+ONE_CRASH = ("what-happened.md", "inspect.md")
+"""Chapters that read the disks of a test of controllers.md, one after the other."""
+
+STORIES = ("accidents.md",)
 """Pages on simulated accidents, which are the same each time: what the commands say is compared, too."""
 
-CLUSTER = ("inspect.md", "point-in-time.md", "disk-failure.md", "backup.md", "moving-shards.md")
+CLUSTER = ("inspect-details.md", "point-in-time.md", "disk-failure.md", "backup.md", "moving-shards.md")
 """Pages on a running cluster in shardkv-data, in an order in which one cluster does for all."""
 
 NEEDS = {"powercut.md": "strace"}
@@ -61,6 +65,12 @@ OWN_ADDRESSES = (
 """Pages that make a cluster at addresses which they name. It gets ports that are free."""
 
 COMPARED = {
+    # On a busy machine, the killed controller has a newer snapshot, and replays one entry or none.
+    "demo.md": re.compile(rf"index \d+(?: plus \d+ entr\w+)?|\d+ entr\w+|{samples.RUN.pattern}"),
+    "controllers.md": re.compile(rf"(?:PYTHONHASHSEED=\d+ )?pytest '|{samples.RUN.pattern}"),
+    "what-happened.md": samples.CODE,
+    "inspect.md": samples.CODE,
+    "inspect.md, real peers": samples.RUN,
     "deploying.md": samples.RUN,
     "quorum-loss.md": samples.RUN,
     "using-it.md": samples.RUN,
@@ -105,7 +115,6 @@ NOT_RUN = {
 }
 
 SHORTER = {
-    "pytest test_restart.py": "pytest test_restart.py -k '[sim'",
     "pytest test_leave.py": "pytest test_leave.py -k '[sim'",
     "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
@@ -121,6 +130,7 @@ PARTS = {name: text for name, text in PAGES.items() if name != "simulation.md"} 
     f"simulation.md, {text.splitlines()[0].lstrip('# ')}": text for text in PAGES["simulation.md"].split("\n## ")
 }
 """What one test runs: a page, or a section of the one page whose commands would take too long together."""
+PARTS["inspect.md"], PARTS["inspect.md, real peers"] = PAGES["inspect.md"].split("\n## Who changed a key?")
 
 
 def typed(page: str) -> list[str]:
@@ -193,11 +203,9 @@ def test_the_api_page_has_every_name_of_the_client() -> None:
 
 
 def sections() -> list[tuple[str, str]]:
-    """Each accident is a story of its own; docs/inspecting/inspect.md uses one until its section on running peers."""
-    found = [("inspect.md", PAGES["inspect.md"].partition("\n## Running peers")[0])]
-    return found + [
-        (text.splitlines()[0], text) for text in PAGES["what-happened.md"].split("\n## ")[1:] if "```" in text
-    ]
+    """Each accident is a story of its own; inspect-details.md uses one until its section on running peers."""
+    found = [("inspect-details.md", PAGES["inspect-details.md"].partition("\n## Running peers")[0])]
+    return found + [(text.splitlines()[0], text) for text in PAGES["accidents.md"].split("\n## ")[1:] if "```" in text]
 
 
 @pytest.mark.mostly_slow
@@ -275,13 +283,23 @@ def test_the_pages_on_a_running_cluster_are_true(tmp_path: Path) -> None:
 @pytest.mark.process
 @pytest.mark.system
 @pytest.mark.parametrize(
-    "page", [page for page in PARTS if page not in {*ELSEWHERE, *STORIES, *CLUSTER} and any(to_run(page))]
+    "page", [page for page in PARTS if page not in {*ELSEWHERE, *ONE_CRASH, *STORIES, *CLUSTER} and any(to_run(page))]
 )
 def test_the_page_is_true(page: str, tmp_path: Path) -> None:
     if page in NEEDS and shutil.which(NEEDS[page]) is None:
         pytest.skip(f"{NEEDS[page]} is not installed")
     shell = Shell(tmp_path)
+    if page == "demo.md":  # the demo of another test would replace the disk that the page reads
+        shell.environment["TMPDIR"] = str(tmp_path)
     try:
         run_page(page, shell)
     finally:
         shell.end()
+
+
+@pytest.mark.process
+@pytest.mark.system
+def test_the_chapters_on_one_crash_are_true(tmp_path: Path) -> None:
+    (tmp_path / "test_point.py").write_text(dict(SAVED.findall(PAGES["controllers.md"]))["test_point.py"])
+    for page in ONE_CRASH:
+        run_page(page, Shell(tmp_path))

@@ -91,7 +91,7 @@ def parse(words: list[str]) -> None:
     command: click.Command | None = cli
     context = None
     while isinstance(command, click.Group):
-        if command.name == "inspect" and Path(words[0]).name in (*stories.STORIES, "shardkv-data"):
+        if command.name == "inspect" and Path(words[0]).name in (*stories.STORIES, "crash", "shardkv-data"):
             words = ["verdict", *words]
         name, *words = words
         command = command.get_command(click.Context(command), name)

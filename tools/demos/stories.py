@@ -1,5 +1,5 @@
 """Five accidents to practise `shardkv inspect` with. `shardkv story NAME DIR` creates one; docs/inspecting/what-happened.md
-explains them.
+and accidents.md explain them.
 
 Each accident happens in a simulated cluster. Then the disks of its peers are written to real directories, exactly as
 the peers had committed them.
@@ -60,7 +60,7 @@ PEERS = range(3)
 @dataclass(frozen=True, slots=True)
 class Accident:
     """An accident. `play` makes it happen in a running cluster. `damage` changes the directories afterwards. With
-    this `seed`, the same peers win the first elections as in docs/inspecting/what-happened.md."""
+    this `seed`, the same peers win the first elections as on the pages in docs/inspecting."""
 
     title: str
     play: Callable[[SimWorld, SimCluster], Awaitable[None]]
@@ -128,7 +128,7 @@ def cut(world: SimWorld, name: str) -> None:
 
 
 def hold_back(group: SimGroup, peer: int) -> None:
-    """Let another peer win the next election, as docs/inspecting/what-happened.md tells it."""
+    """Let another peer win the next election, as the pages in docs/inspecting tell it."""
     node = group.peers[peer].node
     state = node.core.state
     term = state.term

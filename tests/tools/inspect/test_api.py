@@ -103,5 +103,5 @@ def test_damage_is_an_error_and_hides_nothing_else(tmp_path: Path, monkeypatch: 
 
 @pytest.mark.process
 async def test_the_example_of_the_page(shardkv_cluster) -> None:
-    assert f"```python\n{EXAMPLE.read_text()}```" in (ROOT / "docs/inspecting/inspect.md").read_text()
+    assert f"/{EXAMPLE.name})" in (ROOT / "docs/inspecting/inspect.md").read_text()
     await runpy.run_path(str(EXAMPLE))["test_a_killed_controller_finishes_its_change"](shardkv_cluster)

@@ -39,7 +39,10 @@ from shardkv.tools.testkit.sim_cluster.watch import Watch
 from tests.reference.pages import api_source
 from tests.tools.installed import CHECKOUT, Install
 
-PAGE = (CHECKOUT / "docs/testing/other-test-tools.md").read_text(encoding="utf-8")
+PAGE = "".join(
+    (CHECKOUT / "docs" / name).read_text(encoding="utf-8")
+    for name in ("reference/cluster-tests.md", "testing/other-test-tools.md")
+)
 EXAMPLES = CHECKOUT / "docs/examples"
 
 
@@ -69,7 +72,7 @@ STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*
 
 
 @pytest.mark.process
-@pytest.mark.system  # five runs of pytest
+@pytest.mark.system  # four runs of pytest
 def test_the_page_is_true(installed: Install, tmp_path: Path) -> None:
     """A reader's files and commands, in the order of the page. A command with the comment `fails` fails, and says how to
     repeat the failure."""
@@ -89,7 +92,7 @@ def test_the_page_is_true(installed: Install, tmp_path: Path) -> None:
                     "it is the same run again"
                 )
             ran.append(nobody_runs(tmp_path))
-    assert len(ran) == 5 and ran[:2] == [4, 3]  # each run deletes the directories of the one before
+    assert len(ran) == 4 and ran[:2] == [4, 3]  # each run deletes the directories of the one before
 
 
 def failures(output: str) -> list[tuple[str, str]]:

@@ -101,7 +101,7 @@ class Cluster(ABC):
 
     def sweep_from_here(self) -> None:  # noqa: B027
         """Mark the end of the test's preparation, so that a sweep injects no crashes before this call. A sweep (the
-        fixture `sim_cluster_sweep`) runs a simulated test many times, and crashes a peer at a different point each time.
+        marker `sim_cluster_sweep`) runs a simulated test many times, and crashes a peer at a different point each time.
         With real processes, the call does nothing."""
 
     def workload(
