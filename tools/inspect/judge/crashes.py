@@ -64,6 +64,7 @@ class Evidence:
                 # The line names a leader. Without a `peer`, it would only say that this peer has stepped down.
                 followed = line["boot"], term
                 # The leader's message may have waited in a socket, but no socket is older than its process.
+                # The line's own time is the earlier one only if the clock was set back.
                 self._led_until[term] = max(self._led_until[term], min(started_ms, time_ms))
             # It has given up on a leader only if it followed one in this run: a restart says nothing of the leader.
             elif name == "pre-candidate" and followed == (line["boot"], term):

@@ -9,6 +9,9 @@ it that holds at every moment:
 * Two entries with one position are equal, and so are two states with one position.
 
 A peer that knows what it has lost is recovering and does not vote, so it is no suspect.
+
+Running peers are read at different moments, and one may lack something only because it was read early. So a check takes
+what has happened from `group.logs`, the first reading, and what a peer lacks from `group.later`, the second.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ def lacks_what_it_had(group: Group, old: Disk) -> bool:
     # Without a readable log it proves nothing, and a new peer commits entry 1 by itself.
     if shape is None or shape.commit <= 1:
         return False
+    # A shape has a position at its own commit index, so ZERO is only for the type.
     committed = shape.position(shape.commit) or ZERO
     # `holds` is None if the entry is compacted. A recovering or forming peer does not count: it may lack anything.
     lacking = [log for log in group.later if log.shape.holds(committed) is False and log.shape.counts]
@@ -92,6 +96,7 @@ def _lost_entries(group: Group) -> Iterator[Finding]:
     for at, witness in _stored_commits(group):
         # `holds` is None if the entry is compacted, which proves no loss.
         lacking = [log for log in group.later if log.shape.holds(at) is False and not _knows_its_loss(log, at)]
+        # A recovering peer that is still among them has never had the entry, so it was not part of its majority.
         suspects = [log for log in lacking if log.shape.counts]  # neither recovering nor forming
         # A minority may only lag. And a fault needs a suspect: a peer that would vote without the entry.
         if group.leave_no_majority(lacking) and suspects and at.index > 1:  # a new peer makes entry 1 itself
@@ -105,6 +110,8 @@ def _terms_taken(group: Group, log: Log) -> Iterator[tuple[int, str]]:
     journal = log.facts.journal
     # A disk that replaces a lost one need not reach a term in which the old one was only a candidate.
     # A first disk starts in term 1, and a replacement in term 0. Only the line of start number 1 shows which it is.
+    # A full journal drops its oldest lines, and then the disk may be either.
+    # A disk without a journal has never started. If it is a replacement, it is recovering, and the caller skips it.
     is_first_disk = not journal or (journal[0].boot <= 1 and journal[0].name == "start" and journal[0].term > 0)
     proving_lines = ("follow", "vote") if is_first_disk else ("follow",)
     for other in group.logs:
@@ -140,6 +147,7 @@ def revise_rollback_advice(group: Group, findings: Sequence[Finding]) -> list[Fi
     rolled_back = {fault.place for fault in rollbacks} & places
     unfit = rolled_back | {str(disk.place) for disk in group.disks if disk.damage}
     # A lost directory has no disk that names its group, so it is matched by its name.
+    # One of `places` that has lost a database is "missing" too, but already counts as damaged.
     missing = {finding.place for finding in findings if finding.kind == "missing"} - places
     voters = {peer_name(group.gid, peer) for peer in group.voters}
     missing_voters = sum(Path(place).name in voters for place in missing)
@@ -227,6 +235,7 @@ def _leaders_of(group: Group) -> dict[int, dict[int, str]]:
     leaders: dict[int, dict[int, str]] = {}
     for log in group.logs:
         for line in log.facts.journal:
+            # A line "follow" without a `peer` only says that its writer has stepped down.
             if line.name in ("leader", "follow") and line.peer is not None:
                 leaders.setdefault(line.term, {})[line.peer] = f"the journal of {log.label}"
         for term, peer in log.facts.leaders:
@@ -285,6 +294,7 @@ def _different_entries(group: Group) -> Iterator[Finding]:
             versions.setdefault(digest, []).append(disk)
     most, *others = sorted(versions.values(), key=len, reverse=True)
     odd = list(chain.from_iterable(others))
+    # With one label, `_fork` clears no peer: the larger side may be the one that went back.
     yield _fork(group, [odd[0].label], cross_text.different_entries(index, odd, most, committed=commits_differ))
 
 
@@ -293,6 +303,7 @@ def _different_states(group: Group) -> Iterator[Finding]:
     states: dict[LogId, dict[str, list[Log]]] = {}
     for log in group.logs:
         # An unusable state has no position, and that of a user's own state machine has no hash here.
+        # Damage has its own finding, and would explain a difference.
         if log.facts.applied and log.facts.state_hash and not log.disk.damage:
             states.setdefault(log.facts.applied, {}).setdefault(log.facts.state_hash, []).append(log)
     for at, by_hash in states.items():

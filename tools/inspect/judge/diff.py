@@ -142,6 +142,7 @@ def _cuts(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], known: Commit
     """Return the indexes at which the result may change, so that a range can be judged by its first index."""
     cuts = {index for shape in known.logs for index in (shape.first.index, known.through(shape) + 1)}
     for name, log in logs.items():
+        # Of the entry at `base`, only the term is left. `durable` and `commit` are the bounds in `_committed_by`.
         cuts |= {log.base, log.durable + 1, log.head.commit + 1, lasts[name] + 1}
         cuts.update(index for gap in log.gaps for index in (gap["index"], gap["last"] + 1))
         cuts.update(entry.index for entry in log.told if isinstance(entry, Members))
@@ -237,6 +238,7 @@ def _why_lacking(
 
 def _committed_by(log: PeerTrace, index: int) -> float:
     """Return a term by which this entry was committed. The state of a running peer was read later than its term."""
+    # `commit` is stored with the term, whereas `durable` also counts what the state has applied. Infinity: no term is known.
     return log.head.term if index <= (log.head.commit if log.head.running else log.durable) else math.inf
 
 
@@ -275,7 +277,7 @@ def _of_side(
     side: Run, voters: list[list[int]], logs: Mapping[str, PeerTrace], known: Commitment
 ) -> tuple[MergedRange, list[list[int]]]:
     """Rate the support for one side, given the `voters` before it. Also return the voters from there on."""
-    # A membership counts from its own entry on.
+    # A membership counts from its own entry on, where `_cuts` begins a range. Any log of the side has that entry.
     memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, Members))
     voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)
     peers = {_identity(logs[name]): name for name in side.names}  # copies of one disk are one peer

@@ -70,7 +70,7 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
     """Yield the events of one start, each with what the lines around it add."""
     elections = election_reasons(run, trace.head.peer)
     is_candidate = False
-    resumed_ms = -AT_ONCE_MS
+    resumed_ms = -AT_ONCE_MS  # no pause yet
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one counts.
     superseded = [line for line in run if numbers_in(line["name"], CAUGHT_UP)][:-1]
     for number, line in enumerate(run):
@@ -91,6 +91,7 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
             words = "stops asking for votes" if is_candidate else "steps down"
             # A leader that steps down right after a pause has lost its leadership by that pause.
             has_just_resumed = event.time_ms <= resumed_ms + AT_ONCE_MS
+            # A full journal drops its oldest lines, so its first run may begin with this one.
             reason = step_down_reason(before[-1] if before else None, was_paused=has_just_resumed)
             event = _explained(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
         elif event.kind == "pause":
@@ -126,7 +127,7 @@ def _line_event(trace: PeerTrace, line: Row) -> Event:
     if noted := noted_event(name):
         kind, text, lasted_ms = noted
         event = replace(event, kind=kind, text=text)
-        if lasted_ms:
+        if lasted_ms:  # only a pause has a length
             return replace(event, time_ms=max(time_ms - lasted_ms, 0), until_ms=time_ms, is_interval=True)
     return event
 
@@ -142,6 +143,7 @@ def _snapshot(event: Event, before: Sequence[Row]) -> Event:
         if numbers := numbers_in(line["name"], SNAPSHOT_AT):
             index = numbers[0]
             text += f", up to entry {index}"
+        # This line follows the `SNAPSHOT_AT` of its snapshot. Without that, it may be about an earlier one.
         elif index and (numbers := numbers_in(line["name"], SNAPSHOT_REPLACES)):
             text += f"; that replaces its {_entries(*numbers)}, which it did not know to be committed"
     return replace(event, kind="snapshot", text=text, index=index)

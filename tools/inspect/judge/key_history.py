@@ -128,6 +128,7 @@ def _of_cluster(
 
 
 def _has_had_the_shard(answer: KeyHistory) -> bool:
+    # "absent" means that the shard was never here: one that has left is "deleted". The log may be ahead of that state.
     return bool(answer.operations) or _latest(answer)["state"] != "absent"
 
 
@@ -169,6 +170,7 @@ def _place_live_copies(operations: list[Row]) -> None:
         target = position
         # It passes only operations on the key: the steps of moves are ordered by their changes, not by clocks.
         while target and (row := operations[target - 1])["command"] in _ON_KEYS and row["time_ms"] > copy["time_ms"]:
+            # A version is None if it is unknown, and two unknown ones prove nothing.
             if carried is not None and carried == _version_after(row):
                 break  # it carries this write, so it came later, whatever the clocks say
             target -= 1
@@ -192,6 +194,7 @@ def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
 
 
 def _latest(found: KeyHistory) -> Row:
+    # `present` is the key in the stored state. `now` adds the committed entries after it, if they can be replayed.
     return found.now or found.present
 
 
@@ -231,8 +234,9 @@ def _answers(
             errors.append(error)
             continue
         answers[place] = answer
+        # The first answer is that of the most up-to-date log. If it has never seen the shard, the others are not read.
         if len(answers) == 1 and not _has_had_the_shard(answer):
-            break  # the first answer is that of the most up-to-date log
+            break
     return answers
 
 
@@ -286,7 +290,7 @@ def _limits_of_group(answers: Sequence[KeyHistory], stored: int) -> list[str]:
     common = min(answer.head["last"] for answer in candidates)
 
     def reach(answer: KeyHistory) -> tuple[int, int]:
-        # Later writes say nothing of how far back a peer reaches.
+        # Later writes say nothing of how far back a peer reaches. `unknown` counts the entries that it cannot replay.
         return sum(row["index"] <= common for row in answer.operations), -answer.unknown
 
     fullest = max(candidates, key=reach)
@@ -305,6 +309,7 @@ def _identity(row: Row) -> tuple[int, ...]:
     """
     # The key arrives with the install, so it cannot expire here before that.
     within = {"install": 0, "expire": 1}.get(row["command"], 2)
+    # `join` sorts by all parts but the last, so the 0 makes it sort by `within` too.
     return row["index"], row["term"], row["operation"], row["time_ms"], within, 0
 
 
@@ -319,7 +324,7 @@ def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
     # Only the steps of moves have a number. What precedes the first one was done before its change.
     num = next((row["num"] - 1 for row in group.operations if "num" in row), _latest(group)["num"])
     for row in group.operations:
-        num = max(num, row.get("num", 0))
+        num = max(num, row.get("num", 0))  # a late step of an old change keeps its place in the log
         yield (num, _PHASES.get(row["command"], len(_PHASES)), row["time_ms"]), row
 
 
@@ -340,5 +345,6 @@ def _groups_lacking(known: Sequence[Configuration], groups: dict[int, KeyHistory
     """Yield a limit for each group that a configuration gives the shard to, and of which no peer has answered."""
     if not known:
         yield "no controller at hand has a configuration, so other groups may have had the shard too"
+    # The slice is empty for a configuration that lacks this shard. The owner 0 stands for no group.
     for gid in sorted({gid for config in known for gid in config.shards[shard : shard + 1]} - {0, *groups}):
         yield f"a configuration gives the shard to group {gid}, and none of its peers can be read here"

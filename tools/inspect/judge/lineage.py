@@ -7,6 +7,10 @@ past. Then the entries before a stored state still tell which keys nobody has to
 on the rules of `shardkv.machine.versioned`: no version comes back, a removal has a number above the version that it removes,
 and a write after a recovery gets a version above the floor.
 
+A *stretch* is a time in which a group held the shard, and each of its states, or *points*, is known from one disk. Step 0 is
+its first state, and each further *step* a change. A *cell* is a key's state, with the step that wrote it. A *hint* is an
+operation that may have written a key, in an entry before the stretch that cannot be replayed.
+
 **The rule**: "lost" and "not written since" are said only with a proof. All else is `UNSURE` or "unknown".
 """
 
@@ -54,6 +58,7 @@ class Line:
         first, ledger = self.first, self.ledger
         used = {part for part, _ in self.parts}
         unused = [stretch for stretch in others if stretch not in used]
+        # The one that reaches back furthest is tried first.
         for stretch in sorted(unused, key=lambda stretch: ledger.point(stretch, 0).changes):
             point = ledger.last_with(stretch, first.hash, first.changes, first.changes)
             if point and point.step:  # one that only begins there leads no further back
@@ -67,6 +72,7 @@ class Line:
                 matches.append((point, stretch))
         if not matches:
             return None
+        # A hash comes back if a key is put and deleted. The last match calls the fewest writes lost.
         latest, stretch = max(matches, key=lambda match: (match[0].changes, match[0].step))
         return stretch, latest.step
 
@@ -78,6 +84,7 @@ class Line:
     def is_jump(self, count: int) -> bool:
         """Return whether a recovery or a cancelled move has set this count."""
         # A shard from an old copy counts on from its floor, which may be any number. Other jumps go to a `first_count`.
+        # 0 is no jump: every shard begins there, and it is also the floor of one that has none.
         floors = (stretch.end.floor for stretch, _ in self.parts)
         return count > 0 and (count in floors or not continues(count - 1, count))
 
@@ -211,9 +218,12 @@ class Branch:
     def _part_by_counts(self) -> None:
         """Narrow the parting down by the counts of changes, if neither a shared point nor a log shows it."""
         stretch, first = self.stretch, self.line.first
-        if self.last.changes > first.changes:  # the line would have its later points
+        # The line is known from `first` on, and shares no point with this stretch. So any with a higher count is off it.
+        if self.last.changes > first.changes:
             point = self._ledger.last_until(stretch, changes=first.changes)
             self.cut = -1 if point is None else point.step
+        # If the move that brought this copy is cancelled, its source jumps to this count. A copy that has reached it
+        # itself, as a recovered one has, was not left behind by that jump.
         count_if_cancelled = first_count(stretch.end.brought_by)
         move_was_cancelled = self.last.changes < count_if_cancelled and continues(count_if_cancelled, first.changes)
         # The target may not have heard of the cancellation. Then only the line's count, which has jumped, shows it.
@@ -316,13 +326,15 @@ class Branch:
         written_off_the_line = ours.step > max(self.cut, 0)
         if written_off_the_line or self._is_proved(key):
             return True
-        if hints == [] and not ours.step:  # all entries since the parting are left, and none names the key
+        # All entries from the parting to the stretch's beginning are left and none names the key, nor does a step write it.
+        if hints == [] and not ours.step:
             return False
         # `same` compares value and version. A backup moves times of expiry, so only having one or not is compared.
         if ours.same(theirs) and (ours.value is None or bool(ours.expires_ms) == bool(theirs.expires_ms)):
             # Equal states prove nothing if each side may have got there by a write of its own.
+            # That takes a hint: if missing entries were enough, every unchanged key would be in doubt.
             both_may_have_written = hints and not self._is_untouched(key)
-            # The doubt is raised only for a key that the cluster still has.
+            # If the cluster lacks the key now, nothing is lost: both sides lack it, or it had this value and removed it.
             return None if both_may_have_written and self.line.now(key).value is not None else False
         return self._is_difference_a_loss(key, ours, theirs, hints)
 
@@ -334,6 +346,7 @@ class Branch:
         if ours.value is None and (lowest_version > self.last.removed or has_expired(theirs, self.stretch)):
             return False  # nobody has deleted it here: no removal has a number that high, or it has only expired
         # The line has had this very state at another point, so it has not missed the write.
+        # That says nothing if only the expiry differs, which `has_had` does not compare.
         if not ours.same(theirs) and self.line.has_had(key, ours):
             return False
         line_got_no_entry = self._after == 0  # the shard was recovered empty
@@ -358,6 +371,8 @@ class Branch:
         if not self._is_untouched(key):
             # Between the parting and `_place`, only the version or a hint can prove a write.
             both_exist = theirs.value is not None and ours.value is not None
+            # Our version is at least that at the parting, so another state with as high a version was written after it.
+            # No stored version is 0: that test is defensive.
             theirs_is_newer = both_exist and theirs.version >= ours.version > 0 and not theirs.same(ours)
             return "yes" if theirs_is_newer or _has_put(self._line_hints(key) or (), theirs) else "unknown"
         # `spared_after` sees deletes in vain from `_place` on. Before it, a hint that left the key missing may be one.
@@ -399,6 +414,7 @@ class Branch:
             # This stretch has the state at the parting. No version comes back, so an equal state was not written since.
             at_parting = self._ledger.cell(self.stretch, key, self.cut)
             return at_parting.same(theirs) and bool(at_parting.expires_ms) == bool(theirs.expires_ms)
-        # A write after a recovery would have got a version above the floor.
+        # A recovery (`_origin`) sets a floor above this stretch's count, and each write since has a version above that.
+        # A cancelled move sets none.
         below_the_floor = self._origin is not None and self.jumped and theirs.version <= self.last.changes
         return below_the_floor or (follows_our_jump and line.begins_with_a_jump)

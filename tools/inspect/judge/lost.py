@@ -110,7 +110,7 @@ def _side_of(group: Group) -> tuple[Log | None, bool]:
     def opponents(log: Log) -> int:
         return sum(contradict(log, voter) for voter in voters)
 
-    # After a fork, a log that a majority contradicts is not the cluster's. Without any voter, the others give a guess.
+    # After a fork, a log that a majority contradicts is not the cluster's. If no voter is left, all logs give a guess.
     not_outvoted = [log for log in voters if opponents(log) < majority]
     candidates = sorted(not_outvoted or usable, key=lambda log: log.shape.last)
     if not candidates:
@@ -176,6 +176,7 @@ class _Search:
             if disk.owner is None or disk.place.name != disk.owner.name:
                 continue
             home = homes.setdefault(disk.owner[:3], disk)
+            # A directory that was given by its settings file lies below none of the paths.
             given = next((path for path in scope.given if home.place.is_relative_to(path)), home.place)
             # Equal owners have one incarnation too. Otherwise one disk has replaced the other.
             is_copy = home is not disk and home.owner == disk.owner
@@ -241,9 +242,11 @@ class _Search:
             if group.gid not in shown:
                 # "diverged" peers have the same entries and only different states, so no write is lost.
                 compared = [finding for finding in cross_check(group) if finding.kind != "diverged"]
+                # A finding about the whole group is a fork or a majority's loss, so it counts by itself.
                 of_peers += [finding for finding in compared if finding.place != group.place]
                 losses += [finding for finding in compared if finding.place == group.place]
-            # While only a minority went back, another peer still has each committed write.
+            # While only a minority went back, another peer still has each committed write. If no disk names the voters,
+            # `spare` is -1, and one peer is enough.
             if len({finding.place for finding in of_peers}) > max(group.spare, 0):
                 losses += of_peers
             if losses:
@@ -261,12 +264,14 @@ class _Search:
         if unserved:
             self.limits.append(f"no group at hand serves {named('shard', unserved)}, so nothing there was compared")
         self.limits += [*lost.doubts(), *self._unreplayed(), *self._rollbacks({write.gid for write in lost})]
+        # Several shards of one disk can give the same limit.
         return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
 
     def _fill_ledger(self, progress: Progress) -> None:
         """Outline every disk, and replay the shards for which that does not rule out a loss."""
         # The cluster's side is read last: running peers go on meanwhile.
         logs = sorted(self.logs.values(), key=lambda log: self._is_side(log.disk))
+        # Not every disk knows the cluster's number of shards. The sides are asked first.
         shards = next(filter(None, (AtHand(log.disk.place).shards for log in reversed(logs))), None)
         for done, log in enumerate(logs):
             progress(done, 2 * len(logs))
@@ -324,6 +329,7 @@ class _Search:
         Return None if they share too few entries to tell: only commands are unique, because they have a time.
         """
         ours, theirs = self.outlines[one.place], self.outlines[other.place]
+        # `differs` is the first index with different entries, and `equal` the last shared one before it. 0 means none.
         first, (equal, differs) = max(ours.first, theirs.first), one.digests.compare(other.digests, through)
         # Logs that end at one index with different shards have forked, even if the differing entries are compacted.
         if differs or through > theirs.last or (through == ours.last == theirs.last and ours.copies != theirs.copies):
@@ -394,6 +400,7 @@ class _Search:
                 continue
             # The move has taken the writes along, unless the cluster has undone it or does not know of it.
             of_cluster = (stretch for stretch in stretches if self._is_side(stretch.disk))
+            # Spans are noted for all shards, also for those that are not suspect, and so have no stretches to judge by.
             went_back = bool(stretches) and all(stretch.end.num < span.num for stretch in of_cluster)
             recovered = any(count > first_count(span.num) for count in self._recoveries(span.shard))
             # The move may be in a history that its group has lost. A retired group has no side, so it is never in `past`.
@@ -447,7 +454,7 @@ class _Search:
         if owner is None:
             return all(map(self._has_ended_empty, stretches))  # then there was nothing to lose
         # These copies came by the move for which the owner froze the shard, or later. `committed` counts their
-        # committed steps, and is -1 if not even their beginning is committed.
+        # committed changes, and is -1 if not even their beginning is committed. Without any, they equal the frozen copy.
         successors = (stretch for stretch in stretches if stretch.end.brought_by >= owner.end.num)
         if owner.end.frozen and any(stretch.committed > 0 for stretch in successors):
             return False  # it has gone on at a group that is lost, and a recovery may still take it from there
@@ -464,7 +471,8 @@ class _Search:
             lost.add(branch, doubtful=self._is_doubtful(branch), again=jumped_twice)
             self._note_undecided_writes(branch)
 
-        # While the owner's group is forked, compare the other way round too.
+        # While the owner's group is forked, compare the other way round too, with the member that has got furthest.
+        # As above, that needs something committed to lose.
         off_the_line = (branch for branch in branches if branch.is_off and branch.stretch.gid == owner.gid)
         rivals = [branch for branch in off_the_line if self._is_member(branch.stretch)]
         if rivals and owner.committed >= 0:
@@ -509,6 +517,7 @@ class _Search:
 
     def _claim(self, stretch: Stretch) -> tuple[int, int, bool]:
         """Rank a copy, highest the one that counts. After `--accept-loss` two have one number; the right one has jumped."""
+        # During a move, the frozen source and the serving target can be equal in number and count.
         return stretch.end.num, self.ledger.point(stretch, LAST).changes, not stretch.end.frozen
 
     def _origin(self, stretch: Stretch) -> Origin | None:
@@ -523,6 +532,7 @@ class _Search:
             if source.last is None or source.gid != stretch.gid:  # the copy was not made from this group's log
                 # An empty shard has none of this log's entries. Of a backup or another group's copy, that is unknown.
                 return Origin(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
+            # With the very log that was copied, a shared point shows the parting, and `Branch` need not go by the index.
             at_hand = any(
                 self.logs[other.disk.place].shape.last == source.last
                 for other in self.ledger.stretches
@@ -534,9 +544,11 @@ class _Search:
 
 def _limits_of_retired(group: Group) -> Iterator[str]:
     """Yield limits if a group that was given up may have committed more than its disks at hand show."""
+    # A recovering or forming peer (not `counts`) may lack what it has acknowledged.
     at_hand = {log.shape.peer for log in group.logs if log.shape.counts}
     if not group.logs:
         yield f"group {group.gid} was given up, and none of its members' directories is at hand"
+    # While the members change, there are two sets of voters. An absent majority of either may have committed alone.
     for voters in group.electorates:
         absent = voters - at_hand
         if 2 * len(absent) > len(voters):
@@ -592,6 +604,7 @@ class _Pile(Collection[LostWrite]):
         for branch, word in said:
             if word != UNSURE:
                 cell = branch.cell(key)
+                # A `LostWrite` has no version of its own, so states that differ only in that are listed once.
                 by_state.setdefault((cell.value, cell.expires_ms), []).append((branch, word))
         writes = {state: self._write(key, holders) for state, holders in by_state.items()}
         for state, write in writes.items():
