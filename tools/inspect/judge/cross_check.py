@@ -143,8 +143,7 @@ def _lost_election(group: Group) -> Iterator[Finding]:
 def revise_rollback_advice(group: Group, findings: Sequence[Finding]) -> list[Finding]:
     """Return the findings, without the advice to replace a rolled-back peer if the group has no majority to do that."""
     places = {str(disk.place) for disk in group.disks}
-    rollbacks = [finding for finding in findings if finding.kind == "rolled-back" and finding.severity == "fault"]
-    rolled_back = {fault.place for fault in rollbacks} & places
+    rolled_back = {finding.place for finding in findings if finding.kind == "rolled-back"} & places
     unfit = rolled_back | {str(disk.place) for disk in group.disks if disk.damage}
     # A lost directory has no disk that names its group, so it is matched by its name.
     # One of `places` that has lost a database is "missing" too, but already counts as damaged.

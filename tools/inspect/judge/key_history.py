@@ -225,7 +225,7 @@ def _answers(
     # so it waits until there is an answer to borrow from.
     logs_agree = cache(lambda: bool(agreeing_logs(history.places)) and not history.conflicts)
     for label, place in history.places.items():
-        name = label if label != place.name and place.is_dir() else ""  # only copies with one name need a label
+        name = label if label != place.name else ""  # only copies with one name need a label
         twin = _twin(history, place, heads[place], answers) if answers and logs_agree() else None
         try:
             # Only the first replay reports progress: the others mostly borrow from it.
