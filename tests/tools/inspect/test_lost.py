@@ -344,6 +344,20 @@ def test_the_last_write_is_in_doubt_if_the_only_disk_with_it_lacks_its_commit(tm
     assert ("server-1-0 ends with writes that are not known to be committed" in lost(folder)[1]) != knows
 
 
+def test_a_group_of_which_only_an_empty_replacement_is_left_is_not_known(tmp_path):
+    async def script(accident: Accident, kv) -> None:
+        await kv.put(KEYS[0], b"value")
+        accident.cluster._world.net.isolate("server-1-0")
+        await trio.sleep(3)
+        assert await accident.cluster.group(1)._replace(0)
+
+    folder = played(tmp_path, script, replicas=3)
+    for name in ("server-1-1", "server-1-2"):
+        shutil.rmtree(folder / name)
+    code, text = lost(folder)
+    assert (code, "no majority of group 1 is at hand" in text) == (3, True)
+
+
 def test_a_key_that_one_loss_leaves_missing_is_still_in_doubt_after_another(tmp_path):
     async def script(accident: Accident, kv) -> None:
         cluster, (a, b, c) = accident.cluster, KEYS[:3]

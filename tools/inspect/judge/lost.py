@@ -100,12 +100,14 @@ def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: 
 
 def _side_of(group: Group) -> tuple[Log | None, bool]:
     """Return the log that stands for a group, and whether enough voters are at hand to be sure of it."""
+    # No disk names the voters if there is none, or only replacements that are still empty.
+    if not group.voters:
+        return None, False
     # `shards` is None without a state that the log continues. A peer `counts` unless it is recovering or forming, and a
     # learner has no vote either.
     usable = [log for log in group.later if log.facts.shards is not None]
     voters = [log for log in usable if log.shape.counts and not group.learns(log.shape.peer)]
-    # `spare` is the largest minority, or -1 if no disk names the voters.
-    majority = group.size - max(group.spare, 0)
+    majority = group.size // 2 + 1
 
     def opponents(log: Log) -> int:
         return sum(contradict(log, voter) for voter in voters)
