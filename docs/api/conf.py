@@ -29,7 +29,7 @@ def skip_field(_app: Sphinx, _what: str, _name: str, value: object, skip: bool, 
     return skip or str(value.__doc__).startswith("Alias for field number") or None
 
 
-def shorten(_app: Sphinx, _what: str, _name: str, value: Any, _options: object, signature: Any, returns: Any) -> Any:
+def shorten(_app: Sphinx, _what: str, name: str, value: Any, _options: object, signature: Any, returns: Any) -> Any:
     """Show the values of defaults. Hide names that mean "not given", and the arguments of a protocol."""
 
     def default(found: re.Match[str]) -> str:
@@ -39,8 +39,14 @@ def shorten(_app: Sphinx, _what: str, _name: str, value: Any, _options: object, 
         usual = is_dataclass(constant) and constant == type(constant)()
         return found[1] + (f"{type(constant).__name__}()" if usual else repr(constant))
 
+    if not signature:
+        return signature, returns
+    if name.startswith("shardkv.SyncClient.") and returns:  # its methods have the annotations of the async ones
+        returns = re.sub(r"\b(Scan|Watch|Lock)$", r"Sync\1", returns)
+    # Sphinx cannot parse a dataclass's `<factory>`, and would then show every type with its module's path.
+    signature = signature.replace("<factory>", "...")
     constants = r"(= ?)(?:NotTold\.)?([A-Z_]{2,})\b"
-    return signature and re.sub(constants, default, signature).replace("(*args, **kwargs)", ""), returns
+    return re.sub(constants, default, signature).replace("(*args, **kwargs)", ""), returns
 
 
 def plain(_app: Sphinx, page: nodes.document) -> None:

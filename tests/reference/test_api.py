@@ -23,6 +23,20 @@ def test_defaults_are_values_and_not_names(subject: str) -> None:
     assert not re.findall(r"= (?:\w+\.)?[A-Z_]{2,}[,)]", PAGES[f"docs/reference/api-{subject}.md"])
 
 
+@subjects
+def test_signatures_show_no_placeholder_and_no_path_of_a_type(subject: str) -> None:
+    page = PAGES[f"docs/reference/api-{subject}.md"]
+    signatures = re.findall(r"^####? .*\n\n[^(:\n]*([(:].*)", page, re.MULTILINE)  # each without its own name
+    assert signatures
+    assert not [signature for signature in signatures if re.search(r"<\w|~|\bshardkv\.", signature)]
+
+
+def test_the_blocking_client_is_said_to_return_blocking_objects() -> None:
+    page = PAGES["docs/reference/api-client.md"]
+    returned = dict(re.findall(r"^#### SyncClient\.(scan|watch|lock)\n\n.* → (.*)", page, re.MULTILINE))
+    assert returned == {"scan": "SyncScan", "watch": "SyncWatch", "lock": "SyncLock"}
+
+
 def test_shardkv_cluster_has_the_arguments_of_a_layout() -> None:
     (signature,) = re.findall(r"shardkv_cluster\(\*, (.*)\)", api_source("tests"))
     said = {name: ast.literal_eval(value) for name, value in re.findall(r"(\w+)=([^,]+)", signature)}
