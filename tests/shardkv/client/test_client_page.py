@@ -1,4 +1,4 @@
-"""Every program of docs/guide/client.md and of docs/examples/client is run, as a user would run it."""
+"""The async programs of docs/guide/using-it.md, and all of docs/examples/client, are run as a user would run them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
-from textwrap import indent
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -21,6 +20,7 @@ import pytest
 import shardkv
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.pages import ROOT, blocks
+from tests.support.samples import assert_is_excerpt
 
 EXAMPLES = ROOT / "docs/examples/client"
 
@@ -39,36 +39,13 @@ def run(*command: str | Path) -> str:
 
 
 @pytest.mark.slow
-def test_the_programs_on_the_page(cluster: Cluster) -> None:
-    blocking, on_trio, *_ = blocks((ROOT / "docs/guide/client.md").read_text(), "python")
-    both = f"async def main():\n{indent(on_trio, '    ')}\ntrio.run(main)\nasyncio.run(main())\n{blocking}"
-    said = run("-c", f"import asyncio, shardkv, trio\n{both}".replace("shardkv-data", cluster.address))
-    assert said.splitlines() == ["b'job' b'running' 2", "b'job' b'running' 4", "b'job' b'queued' 5"]
-
-
-@pytest.mark.slow
-def test_the_other_calls_on_the_page(cluster: Cluster) -> None:
-    """On Trio and on asyncio: expiry, a transaction that succeeds once, a watch of one change, a lock."""
-    _, _, expiry, transaction, watch, lock = blocks((ROOT / "docs/guide/client.md").read_text(), "python")
-    import_txn, transaction = transaction.split("\n", 1)
-    steps = ('await kv.put("{order7}state", b"open")', expiry, transaction, transaction, f"{watch}    break", lock)
-    body = indent("\n".join(steps), " " * 8)
-    program = f"""
-import asyncio, shardkv, time, trio
-{import_txn}
-async def write_report():
-    return b"text"
-async def main():
-    async with shardkv.connect("{cluster.address}") as kv:
-        began = time.monotonic()
-{body}
-        used = 60 - await kv.ttl("session:7")
-        print((await kv.get("{{report}}text")).value, -0.5 < used < 0.5 + time.monotonic() - began)
-trio.run(main)
-asyncio.run(main())
-"""
-    first = ["the order is b'paid'", "b'{order7}payments' b'1'", "b'text' True"]
-    assert run("-c", program).splitlines() == [*first, first[0], "b'{order7}payments' b'2'", first[2]]
+@pytest.mark.parametrize("loop", ["asyncio.run(main())", "import trio; trio.run(main)"], ids=["asyncio", "trio"])
+@pytest.mark.parametrize("name", ["jobs.py", "pay.py", "follow.py", "report.py"])
+def test_a_program_of_the_chapter_prints_its_sample_in_each_loop(name: str, loop: str, cluster: Cluster) -> None:
+    rest = (ROOT / "docs/guide/using-it.md").read_text(encoding="utf-8").partition(f"`{name}`:")[2]
+    program, sample = blocks(rest, "python")[0], blocks(rest, "text")[0]
+    definitions, _ = program.split("asyncio.run(main())")
+    assert_is_excerpt(sample, run("-c", definitions.replace("shardkv-data", cluster.address) + loop))
 
 
 def test_the_other_calls_from_a_thread(cluster: Cluster) -> None:
