@@ -40,7 +40,6 @@ ELSEWHERE = {
     "world.md": "tests/tools/testkit/world/test_page.py",
     "cluster-tests.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "other-test-tools.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
-    "client.md": "tests/shardkv/client/test_client_page.py",
     "recipes.md": "tests/tools/loading/test_recipes.py",
     "redis.md": "tests/tools/cluster/test_redis_programs.py",
 }
@@ -247,6 +246,8 @@ def run_page(page: str, shell: Shell) -> None:
             printed = ""
         for command, code in islice(typed, len(list(in_block(block[1], block[2])))):
             printed += shell.run(command if page in OWN_ADDRESSES else on_this_machine(command, shell.folder), code)
+            if printed and not printed.endswith("\n"):  # `shardkv get` ends its line only on a terminal
+                printed += "\n"
         if block[1] == "text" and page in COMPARED:
             samples.assert_is_excerpt(block[2], printed, COMPARED[page])
 

@@ -41,11 +41,15 @@ def run(*command: str | Path) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("loop", ["asyncio.run(main())", "import trio; trio.run(main)"], ids=["asyncio", "trio"])
 @pytest.mark.parametrize("name", ["jobs.py", "pay.py", "follow.py", "report.py"])
-def test_a_program_of_the_chapter_prints_its_sample_in_each_loop(name: str, loop: str, cluster: Cluster) -> None:
+def test_a_program_of_the_chapter_prints_its_sample_in_each_loop(
+    name: str, loop: str, cluster: Cluster, tmp_path: Path
+) -> None:
     rest = (ROOT / "docs/guide/using-it.md").read_text(encoding="utf-8").partition(f"`{name}`:")[2]
     program, sample = blocks(rest, "python")[0], blocks(rest, "text")[0]
     definitions, _ = program.split("asyncio.run(main())")
-    assert_is_excerpt(sample, run("-c", definitions.replace("shardkv-data", cluster.address) + loop))
+    # The cluster in memory has no timer that expires keys. tests/test_pages.py runs the chapter on a real one.
+    store = f'open("{tmp_path}")' if name == "follow.py" else f'connect("{cluster.address}")'
+    assert_is_excerpt(sample, run("-c", definitions.replace('connect("shardkv-data")', store) + loop))
 
 
 def test_the_other_calls_from_a_thread(cluster: Cluster) -> None:
