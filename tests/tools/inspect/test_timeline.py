@@ -310,6 +310,22 @@ def test_a_vote_that_was_not_needed_is_no_proof(tmp_path: Path) -> None:
     assert not happened_before(of(found, "server-1-1", "votes"), leads)
 
 
+@pytest.mark.parametrize("third", ["whole", "trimmed", "replaced"])
+def test_a_vote_was_needed_only_if_the_third_journal_would_show_another(tmp_path: Path, third: str) -> None:
+    leader = [note(0, "start", 1), note(10, "candidate", 2), note(20, "leader", 2, 0)]
+    Made(0, LOG[:3], 3, journal=leader).write(tmp_path)
+    Made(1, LOG[:3], 3, journal=[note(0, "start", 1), note(30, "vote", 2, 0)]).write(tmp_path)
+    third_disks = {
+        "whole": Made(2, LOG[:3], 3, journal=[note(0, "start", 1)]),
+        "trimmed": Made(2, LOG[:3], 3, journal=[note(50, "start", 2, boot=7)]),
+        "replaced": Made(2, LOG[:3], 3, journal=[note(50, "start", 0)], incarnation=9),
+    }
+    third_disks[third].write(tmp_path)
+    found = clocks(tmp_path)
+    vote, leads = of(found, "server-1-1", "votes for"), of(found, "server-1-0", "leads term 2")
+    assert happened_before(vote, leads) == (third == "whole")
+
+
 def test_a_contradiction_is_found() -> None:
     one, other = HostEvent("a", "one", "vote", 1), HostEvent("b", "other", "vote", 1)
     one.after.append(other)

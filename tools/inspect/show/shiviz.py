@@ -101,31 +101,31 @@ def _needed_votes(
 ) -> list[HostEvent]:
     """Return the votes without which this leader had no majority.
 
-    A voter may have voted for it too if its journal is missing, or no longer reaches back to the term. Then no other vote
-    was certainly needed.
+    A voter may have voted for it too if its journal is missing, no longer reaches back to the term, or is that of another
+    disk. Then no other vote was certainly needed.
     """
     voters = _voters_before(leader.term, trace, group)
     votes: list[HostEvent] = []
     unknown = 0
     by_peer = {other.head.peer: other for other in group}
     vote_for_leader = "vote", leader.term, trace.head.peer
-    for peer in voters:
+    for peer, incarnation in voters:
         if peer == trace.head.peer:
             continue
         nodes = hosts[by_peer[peer].name] if peer in by_peer else []
         its_votes = [node for node in nodes if (node.kind, node.term, node.other) == vote_for_leader]
-        # A full journal drops its oldest lines. One that begins with a start is taken to be complete.
-        journal_reaches_term = bool(nodes) and (nodes[0].term < leader.term or nodes[0].kind == "start")
+        # A full journal drops its oldest lines. That of a new disk begins in a low term, but lacks the old disk's votes.
+        would_show_vote = nodes and nodes[0].term < leader.term and by_peer[peer].head.incarnation == incarnation
         votes += its_votes
-        if not its_votes and not journal_reaches_term:
+        if not its_votes and not would_show_vote:
             unknown += 1
     needed = len(voters) // 2  # besides the leader's own vote
     # With a vote to spare, any one of them may have come after the election was won.
     return votes if len(votes) + unknown == needed else []
 
 
-def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> list[int]:
-    """Return the voters that the peer of `trace` knew when it stood for election in `term`."""
+def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> list[list[int]]:
+    """Return the voters, as [peer, incarnation], that the peer of `trace` knew when it stood for election in `term`."""
     changes: list[Members] = []
     for other in group:
         for event in other.told:
@@ -135,8 +135,7 @@ def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> l
                 changes.append(event)
     changes.sort(key=lambda change: change.index)
     # Without a change, take the voters as of the log's base, or else those of the stored state.
-    voters = changes[-1].voters if changes else trace.head.voters or trace.head.membership
-    return [peer for peer, _ in voters]
+    return changes[-1].voters if changes else trace.head.voters or trace.head.membership
 
 
 def _append(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
