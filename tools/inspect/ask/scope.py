@@ -117,9 +117,10 @@ class _Search:
             peers = [peer for machine in machines for peer in _peers_in(machine)]
         self.folders += folders
 
+        lost_before = len(self.lost)
         present = self._sort_out(peers, folders)
         # A cluster with only lost disks is reported as that, and not as a wrong path.
-        if present or self.lost:
+        if present or len(self.lost) > lost_before:
             self.places |= dict.fromkeys(present)
         else:  # the command will complain about it
             self.places[path] = None
