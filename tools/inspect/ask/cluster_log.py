@@ -167,7 +167,7 @@ class ClusterLog:
                 for row in map(json.loads, block["text"].splitlines()):
                     run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
                     # A running peer may have replaced the entry since the logs were compared.
-                    if row["index"] <= run.last and run.term in (row["term"], KEPT):
+                    if run.term in (row["term"], KEPT):
                         yield row, run
         except Unreadable as error:
             problems.setdefault(place, error)

@@ -116,7 +116,7 @@ def page(
     drawn = list(_drawn(found))
     lanes = [*_changes(configs, begin, axis.end), *_peers(traces, configs, drawn, begin, axis.end)]
     hint = "Times are in UTC."
-    if browser:
+    if browser is not None:
         hint += " Drag across the chart to list only the entries of that range."
     blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _lost_leaders(shown) + hint, timed=True)]
     # The steps that a test's clients have told get their own lane and table, instead of rows among the events.

@@ -70,7 +70,7 @@ def what_was_seen(verdict: Verdict) -> str:
     # A folder of `shardkv.open` has neither a cluster nor a log.
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
         return f"Read the folder {read[0].place}."
-    groups = sorted({peer.gid for peer in read if peer.gid is not None})
+    groups = sorted({peer.gid for peer in verdict.peers if peer.gid is not None})
     text = f"Read {counted(len(read), 'peer')}"
     if groups:
         noun = "groups" if len(groups) > 1 else "group"

@@ -46,7 +46,7 @@ def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
     """Compare these stopped peers, which are by gid. Raises `StoreError` and `CodecError`."""
     ends = {gid: _ends(paths) for gid, paths in directories.items()}
     # Group 0 are the controllers. Their `stages` say which change is posted and which in force, the latest last.
-    newest, certain = (peer.facts if peer and peer.facts.stages else None for peer in ends.pop(0, (None, None)))
+    newest, certain = (peer.facts if peer else None for peer in ends.pop(0, (None, None)))
     if newest is None or not newest.stages:  # without the controllers' records there is nothing to compare with
         return Fit("", 0, 0)
     shards = len({shard for _, shard, _, _ in newest.changes})
