@@ -178,6 +178,7 @@ class Peer:
                 # This needs only the stored state and the committed entries after it, so it also works without a log.
                 heading, *rows, end = ask("scan", self.directory, through_log=has_log, **options)
             else:
+                # The verb has no defaults for these. "uncommitted" allows an index after the commit index.
                 options |= {"to": str(index), "export": None, "uncommitted": True, "key": None}
                 heading, *rows, end = ask("replay", self.directory, **options)
             # The reader skips damaged rows, but a state without them must not pass for complete.

@@ -143,6 +143,7 @@ def _counted_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
             incarnations[peer] = max(incarnation, incarnations.get(peer, 0))
     counted = {}
     for log in sorted(logs, key=lambda log: (log.term, log.last)):  # of two copies of a disk, the later one counts
+        # A peer that no log names as a voter is a learner, or was removed.
         is_current_voter = log.peer in incarnations and log.incarnation >= incarnations[log.peer]
         # A recovering or forming peer does not vote, so its copy of an entry cannot stop the election of a rival.
         if log.counts and is_current_voter:
@@ -155,7 +156,9 @@ def _is_safe(at: LogId, counted: dict[int, LogShape], *, stopped: bool) -> bool:
     holders = [log for log in counted.values() if log.holds(at)]
     # While members change, the holders may differ about the voters. Then the proof must hold for each of them.
     electorates = {frozenset(dict(log.voters)) for log in holders if log.voters}
+    # A peer that runs, or a voter that is not at hand, may have a rival entry that was not seen.
     all_at_rest = stopped and all(voters <= counted.keys() for voters in electorates)
+    # A log that ends before the entry gets no vote from a holder.
     no_rival = all_at_rest and all(log.holds(at) or log.last < at for log in counted.values())
     # A holder in a later term may still lose the entry to a rival with a newer log (figure 8).
     keepers = {log.peer for log in holders if no_rival or log.term == at.term}

@@ -49,8 +49,9 @@ def required_steps(
 ) -> dict[int, dict[int, RequiredStep]]:
     """Return the last step that each group must have done, by group and shard.
 
-    A step of a change begins only when the one before it is committed. `changes` are those of `Facts`, `current` is the
-    change in force (None without controllers), and `happened` has the shards of each group.
+    A step of a change begins only when the one before it is committed. `changes` has (change, shard, old group, new
+    group) for each move, oldest first. `current` is the change in force (None without controllers), and `happened` has the
+    shards of each group.
     """
     steps: dict[int, dict[int, RequiredStep]] = {}
     owners: dict[int, int] = {}

@@ -101,8 +101,10 @@ class ClusterLog:
         """Add to the options what a peer cannot know alone: the number of shards, and the names of tokens."""
         controllers = [place for place, head in self._heads.items() if head.gid == 0]
         any_head = next(iter(self._heads.values()))
-        # Only a shard group's state stores the number. If none tells it, settings or directories beside a place may.
+        # A shard group stores the number with its first shard. A controller's heading has it only from a settings file.
         counts = (head.shard_count for head in self._heads.values() if head.gid)
+        # The last resort searches the settings and directories beside one place. `max` only makes the choice of that
+        # place independent of the order of the arguments.
         shards = wanted["shards"] or next(filter(None, counts), None) or AtHand(max(self._heads)).shards
         names = token_names_of(controllers, any_head.cluster)
         self.limits += unknown_author(wanted.get("by"), names)
@@ -150,28 +152,30 @@ class ClusterLog:
         # An empty log has no first entry.
         first_in_log = self._heads[place].first
         begins_before_log = not first_in_log or first < first_in_log.index
-        # A peer may keep compacted entries that another log still has, so their run is not KEPT. But a running peer is
-        # asked for its past only if there is no other way: one of an older release fails on that option.
+        # Compacted entries are in KEPT runs, unless the pasts differed and were decoded: then they have real terms, and
+        # only the index shows them. A past is never decoded over the network, and a peer before 0.7.0 fails on "kept".
         needs_past = any(run.term == KEPT for run in runs) or (not is_address(place) and begins_before_log)
-        if first > last:
+        if first > last:  # these runs are outside the wanted range
             return
         options = wanted | {"first": first, "last": last, "kept": needs_past}
         done = first - 1
         try:
             for block in log_lines(place, form, **options):
                 done = block["through"]
-                # A running peer may have compacted since the logs were compared.
+                # A running peer may have compacted since the logs were compared. A tail begins later anyway.
                 if block["first"] > first and wanted["tail"] is None:
                     self.limits.append(f"{place} has compacted entries {first}..{block['first'] - 1} just now")
-                    first = block["first"]
+                    first = block["first"]  # each block repeats it, and one limit is enough
                 for row in map(json.loads, block["text"].splitlines()):
                     run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
-                    # A running peer may have replaced the entry since the logs were compared.
+                    # A running peer may have replaced the entry since the logs were compared. A KEPT run has no term to
+                    # compare, and its entries are committed.
                     if run.term in (row["term"], KEPT):
                         yield row, run
         except Unreadable as error:
             problems.setdefault(place, error)
-            # Outcomes need the state. The log may be readable without it, so the page gets the rest without them.
+            # Outcomes need the state, and the log may be readable without it. The page always asks for them, so it
+            # tries the rest once more without. In other forms the user has asked for them.
             if form == "page" and wanted["outcomes"]:
                 yield from self._read(place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems)
 
@@ -208,6 +212,7 @@ def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
     latest: dict[str, list[Run]] = {}
     for run in history.runs:
         name = min(run.names, key=order.index)
+        # A reader takes one range of indexes, so a gap begins a new share.
         if name not in latest or latest[name][-1].last + 1 != run.first:
             latest[name] = []
             found.append((name, latest[name]))

@@ -51,6 +51,7 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
                     digests = Digests()
                 # Reports of progress have "done" and "total". A place's last answer has neither.
                 if "total" in answer or place_is_done:
+                    # The total is counted beforehand, so a running peer may exceed it.
                     part = min(STEPS, STEPS * answer.get("done", 0) // (answer.get("total") or 1))
                     progress(STEPS * len(disks) + part, STEPS * len(places))
         except Unreadable as error:
@@ -61,7 +62,8 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
                 # UNREACHABLE means that the disk was not opened, so it may be intact.
                 disks.append(Disk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
     for disk in disks:
-        # A damaged disk has given no facts. But beside other disks, its log may be the only proof of a loss.
+        # A damaged disk has given no facts. But beside other disks, its log may be the only proof of a loss. A place
+        # with neither facts nor problems is a running peer of an older release, which cannot tell any.
         if disk.facts is None and disk.problems and len(disks) > 1:
             disk.owner, disk.facts = _surveyed(disk, with_state=False)
         # Until `read_again` renews it, the first reading is also the latest.
@@ -70,6 +72,7 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
 
 
 def _disk(place: Path, label: str, answer: Row, digests: Digests) -> Disk:
+    # A disk that cannot be opened has no owner and no facts. A running peer of an older release lacks some keys.
     owner = Owner(*answer["owner"]) if answer.get("owner") else None
     facts = Facts.from_row(answer["facts"]) if answer.get("facts") else None
     missing = answer.get("log_missing", False)

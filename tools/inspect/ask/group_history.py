@@ -118,11 +118,12 @@ class GroupHistory:
         local = [name for name in kept if not is_address(self.places[name])]
         last_kept = max((last for _, last in kept.values()), default=0)
         # A checksum covers the entries between two edges. So each peer has all of them, or is not compared there.
+        # A peer that begins after `last_kept` has nothing to compare.
         starts = {first for first, _ in kept.values() if first <= last_kept}
         # Logs may rightly differ after their commit index.
         ends = {min(log.commit, last_kept) + 1 for log in self.shapes.values()}
         edges = sorted(starts | ends)
-        if len(local) < 2 or len(edges) < 2:
+        if len(local) < 2 or len(edges) < 2:  # no two peers, or no range
             return
         if not self._differ(local, edges):
             # A peer without any checksums could not be read, so it has not agreed.
@@ -135,6 +136,8 @@ class GroupHistory:
                 self._unread.discard(name)
                 # A peer that installs a snapshot still has its old log, which may never have been committed.
                 if not trace.head.installing:
+                    # A commit index that `of` has noted stays. Only the digests are replaced, by those that include the
+                    # past.
                     committed = self.read[name][0] if name in self.read else trace.durable
                     self.read[name] = committed, trace.digests
 
@@ -233,12 +236,14 @@ class GroupHistory:
     def table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[Run]]]:
         """Yield all indexes in ranges: (first, last, the different entries there). Each of `cuts` begins a range."""
         traces = self.traces
+        # `kept` are the runs of the recent past, if it was decoded, and `runs` those of the log.
         runs_by_peer = {name: [*trace.kept, *trace.runs] for name, trace in traces.items()}
         for first, end in pairwise(sorted({*cuts, *self._edges()})):
             # Nothing changes between two edges, so the first entry stands for the whole range.
             sides: dict[tuple[int, bytes], list[str]] = {}
             for name, runs in runs_by_peer.items():
                 begun = bisect_right(runs, first, key=itemgetter("first"))
+                # Otherwise the range is before the peer's first run, among damaged entries, or after its end.
                 if begun and first <= runs[begun - 1]["last"]:
                     # The term is not enough: copies of a group that ran apart count the same terms.
                     term_and_digest = runs[begun - 1]["term"], traces[name].digests.read(first, first)
@@ -307,6 +312,7 @@ class GroupHistory:
         own_side_lost = False
         rival_fates = []
         for sides in self._partings:
+            # A fork says nothing about earlier entries, or about peers that are on none of its sides.
             follows_fork = sides[0].first <= index and any(holders.intersection(side.names) for side in sides)
             if not follows_fork:
                 continue
@@ -324,6 +330,7 @@ class GroupHistory:
         # A compacted entry was committed, although no log shows its term any more.
         if any(index <= self.traces[name].base for name in holders):
             return {"fate": "yes", "forked": rival_may_be_committed}
+        # A lost entry is forked even if its rivals have lost too. Without a rival, it is only a tail.
         forked = rival_may_be_committed or (fate == "no" and bool(rival_fates))
         if forked and fate == "yes":  # the proof may be the other side's, if both have this term
             fate = self.commitment(*run.names).of((run.term, index))

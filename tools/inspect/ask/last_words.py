@@ -124,6 +124,7 @@ def _read(file: Path, lines: list[str]) -> LastWords:
             dead = True
         plain_lines = []
 
+        # The added event has no time, and a damaged line may have none.
         time_ms = _number(event, "time") or time_ms
         if kind == "recovered":
             previous_last_entry = last_entry
@@ -140,6 +141,7 @@ def _read(file: Path, lines: list[str]) -> LastWords:
         elif kind == "error":
             deaths.append(Death(time_ms, _one_line(str(event.get("text"))), running))
 
+        # `alive_ms` is the last time at which a process had the disk open.
         if running and kind != "imported":  # that event is already of the next process
             alive_ms = time_ms
         if kind in ("imported", "error", "stopped"):

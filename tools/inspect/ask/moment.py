@@ -197,7 +197,7 @@ class _Directories:
         if at_ms is not None and at_ms > end_ms:
             cluster.limits.append(f"the disks end at {iso(end_ms)}, so they prove nothing about {iso(at_ms)}")
         self._add_remarks_of_groups(cluster)
-        # A chosen time may cut a mass delete or load in two.
+        # A chosen time, which is never 0, may cut a mass delete or load in two. None stands for the end of the disks.
         if at_ms:
             cluster.notes += self._mass_write_notes(at_ms)
         if self._is_for_backup:
@@ -234,6 +234,7 @@ class _Directories:
     def _mass_write_notes(self, at_ms: int) -> Iterator[str]:
         histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}
         # An owner that was not read gets None: a write may have begun earlier there, so none counts as `whole`.
+        # The owner 0 stands for no group.
         groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
         knows_all_groups = bool(self._controllers.owners)
         for write in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys):
@@ -245,10 +246,12 @@ class _Directories:
 
         `missing` has the group that should have each shard, or None if that is not known.
         """
+        # `found` is None if no disk of the group could answer, or if it was left out.
         unread = {gid for gid, group in self._groups.items() if group.found is None} - self._without
         excused: set[int | None] = set(self._without)
         if self._without and not unread:
-            excused.add(None)  # all other groups at hand were read, and do not have the shard
+            # All other groups at hand were read and lack the shard, so it is taken to be in one that was left out.
+            excused.add(None)
         unexcused = {shard: gid for shard, gid in missing.items() if gid not in excused}
         if unexcused:
             reasons = self._why_missing(unexcused, unread)
@@ -270,6 +273,7 @@ class _Directories:
             reasons.append(f"after that, the earliest time that these disks can show is {iso(max(later_times))}")
         for group in unread_holders:
             reasons += group.problems
+        # The groups at hand have answered, and none has the shards.
         if not reasons:
             reasons.append("none of these disks has a copy: give the directories of all groups")
         reasons += self._unread
@@ -295,8 +299,9 @@ class _Directories:
 
     def _next_installs(self, shards: Collection[int]) -> list[int]:
         """Return when each of these shards next arrived on a given disk. Empty unless all did."""
-        if (at_ms := self._question.at_ms) is None:
+        if (at_ms := self._question.at_ms) is None:  # nothing comes after the end of the disks
             return []
+        # The latest come first, so that each shard's earliest install stays in `times`.
         moves = sorted((move for one in self._groups.values() for move in one.handovers), key=lambda one: -one.time_ms)
         times = {move.shard: move.time_ms for move in moves if move.step == "install" and move.time_ms > at_ms}
         return [times[shard] for shard in shards] if times.keys() >= set(shards) else []
@@ -304,11 +309,13 @@ class _Directories:
     def _header(self, missing: frozenset[int], end_ms: int) -> Header:
         """Build a backup's header. Its tokens, and the number that gives a restore its floor, are as of the disks' end."""
         disks, controllers = list(self._disks.values()), self._controllers
+        # Without controllers, only the groups at hand show the sizes.
         sizes = controllers.sizes or [len(group.voters) for group in self._groups.values()]
         return Header(
             bytes.fromhex(disks[0].cluster),
             self._question.shards,
             max(controllers.highest, *(disk.highest for disk in disks)),
+            # A backup must not claim a time after the end of the disks.
             min(self._question.at_ms or max(disk.written_ms for disk in disks), end_ms),
             (len(self._group_0.voters) if self._group_0 else 0, len(sizes), max(sizes, default=0)),
             unpack_grants(bytes.fromhex(controllers.tokens)) if controllers.tokens else (),
@@ -321,4 +328,5 @@ class _Directories:
             yield "no controller was read, so the backup has no access tokens"
         elif header.tokens and not self._group_0.sees_every_commit:
             names = ", ".join(grant.name for grant in header.tokens)
+            # The controllers that were not given are enough to commit a revocation alone.
             yield f"controllers that were not read may have revoked these tokens of the backup: {names}"

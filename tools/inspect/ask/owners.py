@@ -42,10 +42,11 @@ def copy_of(shard: int, groups: Mapping[int, GroupDisks], controllers: Controlle
     copy = max(served_or_sent, key=_rank, default=None)
     if copy is None:  # a shard that no group owns is empty, not missing
         return ShardAt(shard) if owner == NOBODY else Missing(owner)
-    # Only a copy from a later change than the controllers' can overrule their owner.
+    # An owner that was not read may have newer rows. Only a copy from a later change than the controllers' overrules
+    # it.
     if owner and not _was_read(owner, groups) and copy.num <= controllers.num:
         return Missing(owner)
-    # The shard is not on its way to another group.
+    # The shard is not on its way to another group: it is served (None), or was frozen to belong to no group (NOBODY).
     if copy.target is None or copy.target == NOBODY:
         return _unless_outdated(copy, groups, owner)
 
@@ -53,8 +54,8 @@ def copy_of(shard: int, groups: Mapping[int, GroupDisks], controllers: Controlle
     if not _was_read(copy.target, groups):
         return Missing(copy.target)
     target = groups[copy.target]
-    # If the target knows a later change, the shard has moved on from there. But if the source is still the owner, it has
-    # not left.
+    # If the target knows a later change, the shard has moved on from there. But a cancelled change raises a number too,
+    # so that does not count while the controllers name the source. A target without a record knows no change.
     if target.shards.get(shard, copy).num > copy.num and owner != copy.gid:
         return Missing(owner)
     # A frozen copy still has its rows, and a deleted one has none.
@@ -70,6 +71,7 @@ def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int
     holder = groups[copy.gid]
     # Without an owner from the controllers, only the other groups can reveal a move.
     # The holder's disks may lack one too, unless they have a later commit (`passed`), or half of its voters were read.
+    # The holder has given the copy, so `found` is set, and is tested only for its type.
     if owner is None or (holder.found and not holder.found.passed and not holder.sees_every_commit):
         for gid, group in groups.items():
             if _was_read(gid, groups):

@@ -64,12 +64,14 @@ def peer_history(
     head["peer"] = label or head["peer"]
     _complete_operations(rows, peer, head["peer"])
 
-    # `get` may take a text with escapes for the binary key that is shown so. The history is of the literal key.
+    # Without `in_hex`, `get` may take a text such as "0xff" for the binary key that is shown so. The history is of the
+    # literal key. The option is sent only where it matters, because a running peer may be too old to know it.
     if not question.in_hex and key_meant(question.key) != question.key:
         options["exact"] = True
     options |= peer.options(question.shards, through_log=True)
     now = None
     # `stopped_at` is the index from which the replay was left to the twin, or None. `get` would replay that again.
+    # But if the twin could not compute `now`, this peer tries.
     twin_knows_now = twin and twin.now and end["stopped_at"]
     if not twin_knows_now:
         now = maybe("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits

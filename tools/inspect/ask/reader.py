@@ -102,7 +102,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             if _starts(place) != before:  # it may have overwritten the pages that were being read
                 raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
         raise Unreadable(places[0], *why_killed(-code))
-    # UNREACHABLE is no crash: the process says why in an "error" line.
+    # A process that fails in good order writes an "error" line, which was raised above. So this is a crash, and the
+    # last line of its traceback says why. Exempting UNREACHABLE is only defensive: it always comes with such a line.
     if code not in (0, UNREACHABLE) or not line_is_whole:
         raise Unreadable(places[0], *why_failed(complaints[-1] if complaints else f"exit code {code}"))
     if cut_off:
@@ -167,6 +168,7 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
     are started when their first block is due, so the first lines appear as soon as with one process.
     """
     # A limit and a tail count entries over the whole log, which a reader of one share cannot do.
+    # For an address, each reader would be one more process on the running peer's machine.
     needs_one_reader = wanted.get("limit") or wanted.get("tail") or is_address(place)
     answers: list[Generator[Row, None, None]] = []
     with ExitStack() as stack:
@@ -178,7 +180,7 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
         heading = start(readers=1 if needs_one_reader else min(READERS_MAX, os.cpu_count() or 1), alone=ALONE)
         readers = heading.pop("readers")
         for turn in count():
-            if turn == len(answers) < readers:
+            if turn == len(answers) < readers:  # the first turn of a further reader
                 # All must divide the same range, also if the log grows meanwhile.
                 start(readers=readers, reader=turn, within=[heading["first"], heading["last"]])
             while (block := next(answers[turn % readers], None)) is not None:

@@ -181,7 +181,7 @@ def _read_group(
     complete_after: int | None = None
     # A quick look saves the time to ask each peer how far back it reaches.
     for place, last in _sources(group, whole_past=not options["around"]):
-        if last <= done:
+        if last <= done:  # earlier peers had all of its entries
             continue
         reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option
         answer = ask("write_counts", place, after=done, last=last, **options, **reporting)
@@ -192,6 +192,7 @@ def _read_group(
                     continue
                 # The last page has the range that was counted. The writes are complete only since the latest gap.
                 follows_a_gap = page["start"] > done
+                # The first peer to answer sets the time in any case: to 0 if it has counted from the first entry.
                 if follows_a_gap or not done:
                     complete_after = page["start_ms"]
                 done = page["end"]
@@ -202,6 +203,7 @@ def _read_group(
 
     voters = len(newest.voters)
     # A recovering or forming peer may lack committed entries, so it does not count.
+    # Nor does a learner or a removed peer.
     read = len({shape.peer for shape in shapes.values() if shape.counts} & dict(newest.voters).keys())
     if 2 * read < voters:  # the others are a majority, and can commit alone
         listing.limits.append(f"the newest writes of group {group.gid}: only {read} of {voters} voters were read")

@@ -111,6 +111,7 @@ class _Search:
 
         folders = [_folder(path, peers)]
         if peers or folders[0].local:  # the peers belong right here, so those further down are not read
+            # A folder with only settings has no disk that would be left unread.
             self.beside += [machine for machine in machines if _peers_in(machine)]
         else:
             folders += [_machine(machine) for machine in machines]
@@ -156,6 +157,7 @@ class _Search:
 def _peers_in(path: Path) -> list[Path]:
     """List the peers' directories in a folder. A copy that a peer has rescued counts only if given by its own path."""
     children = [] if _is_peer(path) else _children(path)
+    # The name alone is enough, so that an emptied directory is found, and reported as lost.
     return [one for one in children if (_is_peer(one) or _is_named(one)) and not one.name.startswith(RESCUED_PREFIX)]
 
 
@@ -210,6 +212,8 @@ def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
     peers = _read_settings(folder.path)
     # A machine may have the settings of all peers. So a file counts only if it is alone, or if several peers of one
     # group have their data here, and the same host.
+    # Then the folder is taken to be that of the whole host. One replica does not show that: the others may have folders
+    # of their own.
     by_group_and_host = Counter((peer.name.rpartition("-")[0], peer.host) for peer in peers if _is_peer(peer.data))
     own_hosts = {host for (_, host), size in by_group_and_host.items() if size > 1}
     for peer in peers:
@@ -245,6 +249,7 @@ def _each_once(places: list[Path]) -> tuple[Path, ...]:
     named = {real[place] for place in places if split_name(place.name)}
     found: dict[tuple[str, object], Path] = {}
     for place in places:
+        # Of the spellings of one directory, that with a peer's name wins.
         if (name := split_name(place.name)) or real[place] not in named:
             found.setdefault((real[place], name), place)
     return tuple(found.values())
@@ -280,7 +285,7 @@ def _is_named(path: Path) -> bool:
 def _is_empty(path: Path) -> bool:
     try:
         return not names_in_use(path)
-    except OSError:
+    except OSError:  # what cannot be listed is not known to be lost
         return False
 
 
@@ -303,6 +308,7 @@ def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
     except OSError as error:
         return ClusterFolder(path, whole=False, unreadable=error.strerror or str(error))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
+        # It is no TOML, or `_from_manifest` has met a missing key or a value of the wrong type.
         why = f"it is not the file of a cluster ({type(error).__name__}: {without_secrets(str(error))})"
         return ClusterFolder(path, whole=False, unreadable=why)
 

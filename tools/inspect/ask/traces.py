@@ -76,6 +76,7 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
     trace.first = head.base.index + 1 if head.first is None else head.first.index
     # The digests are read after the shape. In between, a running peer may replace uncommitted entries.
     trace.digests.read_later = True
+    # A comparison needs only the entries.
     words = None if compared else last_words(place)
     # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
     if words and place.name == trace.name:
@@ -111,6 +112,7 @@ def _fill(trace: PeerTrace, answers: Iterable[Row]) -> None:
 def _sketch(place: Path) -> Iterator[Row]:
     """Ask a running peer for its digests in the form that all releases know, and yield them as objects of a trace."""
     answers = ask("sketch", place)
+    # The heading of a sketch has no shape, and a peer of an older release cannot tell one.
     yield next(answers) | ({"shape": shape} if (shape := maybe("shape", place).get("shape")) else {})
     for batch in answers:
         # A row is (index, term, digest, kind, voters), or (first, last, text, "gap", None). Within a run, the index
@@ -122,6 +124,7 @@ def _sketch(place: Path) -> Iterator[Row]:
             run = {"type": "run", "first": first, "last": rows[-1][0], "term": term}
             gap = {"type": "gap", "index": first, "last": term, "text": text}
             yield gap if kind == "gap" else run | {"digests": "".join(row[2] for row in rows)}
+            # Only a change of members has voters.
             yield from (Members(row[4], [], index=row[0], term=term).as_row() for row in rows if row[4] is not None)
     yield {"type": "past", **maybe("kept", place)}
 

@@ -51,7 +51,7 @@ def log_browser(
         return None, {}
     limits: list[str] = []
     log = ClusterLog(list(logs), None, {place: trace.name for place, trace in logs.items()}, limits.append)
-    # Only the shard groups divide the budget. The controllers, group 0, get one more share.
+    # Only the shard groups divide the budget. The controllers, group 0, get one more share, or all if they are alone.
     groups = len({trace.gid for trace in traces} - {0}) or 1
     rows = log.entries("page", ALL_ENTRIES | hidden | {"outcomes": True, "tail": OPERATIONS_MAX // groups}, _encoded)
     entries, counts = _newest(rows, CHARS_MAX // groups)
@@ -139,10 +139,12 @@ def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
     ]
     return {
         "name": trace.name,
+        # Only the directory's name shows that a peer was removed.
         "label": safe(Path(head.directory).name) if head.directory.endswith(REMOVED) else trace.name,
         "log": f"{head.gid}/{renewals_after(head, (other.head for other in traces))}",
         "base": head.base.index,
         "last": head.last.index,
+        # A log that was never compacted has no voters at its base.
         "members": [[index, ranges(peer for peer, _ in voters)] for index, voters in sorted(changes) if voters],
     }
 

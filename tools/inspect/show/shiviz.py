@@ -131,6 +131,7 @@ def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> l
         for event in other.told:
             # What this peer has compacted may still be in another log.
             was_in_its_log = other is trace or event.index <= trace.head.base.index
+            # Entries of this term and later ones came after the election.
             if was_in_its_log and isinstance(event, Members) and event.term < term:
                 changes.append(event)
     changes.sort(key=lambda change: change.index)
@@ -179,7 +180,7 @@ def _moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) 
         for earlier in _EARLIER[step]:
             # "next" (posted) and "current" (in force) are the controllers' steps, which are listed under shard 0.
             before = by_step.get((earlier, 0 if earlier in ("next", "current") else shard, num))
-            if before is not None:
+            if before is not None:  # `_insert_steps` may have left it out, and a shard without an owner is not frozen
                 node.after.append(before)
         # A configuration comes into force only after each of its shards is installed or kept.
         if step in ("install", "keep") and ("current", 0, num) in by_step:

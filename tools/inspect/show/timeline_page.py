@@ -158,6 +158,7 @@ def _drawn(events: Sequence[Event]) -> Iterator[Event]:
     """Yield the events that have a place in the chart. An entry goes to the lane of the disk that has led its term."""
     elections = {(event.gid, event.term): event for event in events if event.kind == "leader"}
     for event in events:
+        # If the term's election is unknown, the event keeps its own peer.
         election = elections.get((event.gid, event.term), event)
         # Only events from a journal have a `boot`. An election's entry has no time, so it is drawn at `place()`: the time
         # by which it is sorted, or 0 if there is none.
@@ -199,8 +200,10 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
     """Yield a lane that shows which configuration was in force, and on top of that when shards moved."""
 
     def at(time_ms: int | None) -> float:
+        # None: it still lasts. A configuration may be older than the first event, at which the chart begins.
         return end if time_ms is None else max(time_ms - begin, 0) / 1000
 
+    # One that is only posted has no such time.
     in_force = [config for config in configs if config.in_force_ms]
     ends_ms = [successor.in_force_ms for successor in in_force[1:]]  # the last one has no end
     spans = [
@@ -227,6 +230,7 @@ def _peers(
     """Yield a lane for each disk, and for each peer that is known only to the others."""
     events: dict[str, list[Event]] = {trace.name: [] for trace in traces}
     for event in shown:
+        # An event may name a peer whose disk was not read.
         events.setdefault(event.peer, []).append(event)
     configured = {(int(gid), name) for config in configs for gid, names in config.groups.items() for name in names}
     for gid in sorted({trace.gid for trace in traces} | {gid for gid, _ in configured}):
@@ -244,6 +248,7 @@ def _peers(
 
 def _without_disk(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float) -> Iterator[Lane]:
     """Yield a lane for each present or former member whose disk was not read."""
+    # An old disk is named after its directory. That of a removed peer stands for it, that of a replaced one does not.
     with_disk = {trace.name for trace in group} | _removed_ones(group, members)
     for name in sorted(members.keys() - with_disk):
         kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
@@ -255,6 +260,7 @@ def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
     found: dict[str, bool] = {}
     for trace in sorted(group, key=lambda trace: trace.head.last):
         told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, Members))
+        # A log that was never compacted has no voters at its base, which must not count as the removal of all.
         for members in filter(None, dict(sorted([(trace.head.base.index, trace.head.voters), *told])).values()):
             found = dict.fromkeys(found, False) | {peer_name(trace.gid, peer): True for peer, _ in members}
     return found
@@ -300,6 +306,7 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
             marks.append(Span("crash", (since + missed) / 2, None, event.text))
         elif event.kind in signs:
             marks.append(Span(event.kind, since, None, event.text))
+    # An empty lane would look like a peer that never ran.
     if not role_changes:
         bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
     return [*roles(role_changes, end, begin), *bars, *marks]

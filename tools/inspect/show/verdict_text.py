@@ -37,6 +37,7 @@ def _result(verdict: Verdict, kinds: Container[str]) -> str:
     """Word the result, claiming no more than was checked. `kinds` are those of the findings."""
     if verdict.result == "faulty":
         faults = counted(sum(finding.severity == "fault" for finding in verdict.findings), "fault")
+        # A fault may point to no particular directory.
         return f"{faults}. Look at {listed(verdict.suspects)}." if verdict.suspects else f"{faults}."
     if verdict.result == "partial":
         # A place that could not be read has no group.
@@ -67,17 +68,17 @@ def what_was_seen(verdict: Verdict) -> str:
     """Say which places were read, and which of their entries were not compared."""
     # A place that could not be read has no group.
     read = [peer for peer in verdict.peers if peer.gid is not None]
-    # A folder of `shardkv.open` has neither a cluster nor a log.
+    # A folder of `shardkv.open` has neither a cluster nor a log (`last`). Several folders are counted like peers.
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
         return f"Read the folder {read[0].place}."
     groups = sorted({peer.gid for peer in verdict.peers if peer.gid is not None})
     text = f"Read {counted(len(read), 'peer')}"
-    if groups:
+    if groups:  # none if nothing could be read
         noun = "groups" if len(groups) > 1 else "group"
         text += f" of {noun} {listed(groups)}"
     if verdict.cluster:
         text += f", cluster {verdict.cluster[:8]}"
-    if verdict.configuration is not None:
+    if verdict.configuration is not None:  # only a controller's disk tells it
         text += f". Configuration {verdict.configuration} is in force"
     return f"{text}." + "".join(f" In {gap}." for gap in verdict.gaps)
 

@@ -143,6 +143,7 @@ class ExportReader(FrameReader):
                         key_end = 2 + int.from_bytes(body[:2], "big")
                         key = body[2:key_end]
                         # The import appends records to LMDB, which needs ascending keys of a limited length.
+                        # A body that ends within its key would pass for a shorter key.
                         if not last_key < key or len(key) > MAX_KEY_BYTES or len(body) < key_end:
                             raise CodecError(f"a record whose key does not follow the one before: {key!r:.40}")
                         # Refuse a record that would take too much memory to decode. An item has at least one byte.
@@ -475,6 +476,7 @@ def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
         manifest = read_manifest(folder)
     except SettingsError as error:
         raise CannotOpen(str(error)) from error
+    # The controllers, group 0, come first: the groups are checked against their configurations.
     if manifest is None and stamp.gid:
         raise CannotOpen(f"{folder} has no cluster.toml yet: import the controllers (server-0-0 and on) first")
     # `published`: the imported controllers bring their configuration, so `shardkv up` must not make a first one.
@@ -508,6 +510,7 @@ def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifes
     Raises `CannotOpen` unless the new peer in `made` fits the others in its folder.
     """
     peers = {gid: [made.parent / name for name in manifest.names(gid)] for gid in manifest.groups}
+    # The manifest also names members that are not imported yet. The new peer still has its temporary name.
     there = {gid: [path for path in paths if (path / "state").is_dir()] for gid, paths in peers.items()}
     there[stamp.gid].append(made)
     fit = fit_of(there)
@@ -542,6 +545,7 @@ def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> 
     }
     # Whatever the others say, the manifest must match this disk's stamp.
     known[number] = peer.stamp.incarnation
+    # The ports of stopped peers would look free.
     used_ports = {int(text.rpartition(":")[2]) for other in manifest.groups.values() for text in other.addresses}
     ports = iter(free_ports(len(known), frozenset(used_ports)))
     numbers = tuple(sorted(known))
@@ -556,7 +560,7 @@ def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> 
 
 def _membership(view: View, stamp: Stamp) -> Membership:
     """Return the latest membership that the peer knows."""
-    if view.log is None:
+    if view.log is None:  # a kvsrv is its only member
         return Membership((Member(stamp.peer, stamp.incarnation),))
     base, membership = read_base(view.log)
     for entry in read_entries(view.log, base.index + 1):

@@ -46,6 +46,7 @@ def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
     """Compare these stopped peers, which are by gid. Raises `StoreError` and `CodecError`."""
     ends = {gid: _ends(paths) for gid, paths in directories.items()}
     # Group 0 are the controllers. Their `stages` say which change is posted and which in force, the latest last.
+    # `_ends` returns no controller without them, so they are tested below only for their type.
     newest, certain = (peer.facts if peer else None for peer in ends.pop(0, (None, None)))
     if newest is None or not newest.stages:  # without the controllers' records there is nothing to compare with
         return Fit("", 0, 0)
@@ -59,7 +60,8 @@ def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
     if certain is not None and certain.stages:
         # And whatever a group may have done, the controllers and the other groups must have the steps before it.
         misfits += _old_controllers(certain.changes, certain.stages[-1], happened)
-        # `required_steps` looks for a shard's source only among these keys, so each group needs one.
+        # `required_steps` looks for a shard's source only among these keys. A group is missing in `happened` if its
+        # newest peer is not usable.
         misfits += _old_groups(
             certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has
         )
@@ -74,11 +76,13 @@ def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
     peers = [_Peer(directory, Facts.from_row(survey(directory))) for directory in directories]
     # A single configuration server has no log, and so no shape. It is its own quorum.
     peers.sort(key=lambda peer: ZERO if peer.facts.shape is None else peer.facts.shape.last)
+    # A group may be in the manifest without any directory, as after an interrupted import.
     shape = peers[-1].facts.shape if peers else None
     quorum = 1 if shape is None else len(shape.voters) // 2 + 1
     # A recovering or forming peer counts for no majority.
     voters = [peer for peer in peers if peer.facts.shape is None or peer.facts.shape.counts]
     # A candidate needs a quorum of logs that are no newer than its own.
+    # With fewer voters than that, the slice is empty.
     return _usable(peers[-1:]), _usable(voters[quorum - 1 : quorum])
 
 
@@ -96,6 +100,7 @@ def _shards(peer: _Peer, shards: int) -> Mapping[int, Shard]:
 
 def _old_groups(changes: Changes, stage: Stage, happened: Groups, has: Groups) -> Iterator[str]:
     for gid, steps in required_steps(changes, stage.current, happened).items():
+        # Nothing is certain about a group with too few imported peers to elect one.
         for shard, step in steps.items() if gid in has else ():
             record, (num, gains, other) = has[gid].get(shard, Shard("absent", 0, 0)), step
             # A group can miss giving up a shard only if it had it: it still serves it, or `other` has got it from there.

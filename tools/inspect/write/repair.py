@@ -145,6 +145,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
         last_error = ""
         for plan in _plans(survey, halves, losses):
             if plan.way not in SAFE and not unsafe:
+                # Without a damaged record, the way "whole" was tried first, and its error is the reason.
                 why = losses[0] if losses else last_error or "log and state do not fit together"
                 raise CannotOpen(f"{directory}: {why}: to repair the rest, give --unsafe")
             summary = _summary(directory, plan, survey, losses, page_damage)
@@ -253,6 +254,7 @@ def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
         for table in half.engine.tables:
             # A state has two sets of tables, NAME@0 and NAME@1, and `slot` says which is in use. The other has at most a
             # part of a snapshot, so damage in it loses nothing.
+            # If `slot` cannot be read, either may be in use.
             is_unused = half.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
             if not is_unused:
                 _walk(half, table, survey)
@@ -313,7 +315,9 @@ def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
             survey.at_applied = True
         return ""
     if survey.base is None and survey.good == ZERO and at.index > 1:
-        return ""  # where the log begins is unknown
+        # Without the base, a log that does not begin at entry 1 may be compacted, so its entries are not to blame. Once
+        # `good` has moved, the log did begin there, and this is a real gap. No entry has the index 0.
+        return ""
     return f"it follows {position(survey.good)}"
 
 
@@ -324,6 +328,8 @@ def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterat
     """Yield the plans to try, beginning with the one that keeps the most."""
     hard = survey.hard
     base = survey.base
+    # `_survey` counts a missing `base` as damage of the log, and a missing `applied` as damage of the state. So for
+    # "whole", "drop-state" and "cut", the tests for None only narrow the types.
     if not losses and base is not None:
         yield RepairPlan("whole", base, survey.good.index, True, hard)
     if halves["state"].bad and not halves["log"].bad and base is not None:
@@ -336,6 +342,7 @@ def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterat
     if not halves["state"].bad and survey.applied is not None:
         yield _cut_plan(survey, survey.applied, recovering)
     # Only a log that was never compacted, and has entries, can rebuild the state alone.
+    # Damage in its other tables, such as the journal, does not hinder that.
     if base is not None and base[0] == ZERO and not halves["log"].bad.get("entries") and survey.last:
         commit = min(hard.commit, survey.last)
         dropped = ["state/: the log fills it again"]
@@ -352,6 +359,7 @@ def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
     stored = [record[0] for record in (survey.base, survey.applied) if record]
     index = max(survey.last, hard.commit, hard.recover_to.index, *(at.index for at in stored))
     # If another record names an index after the last entry, the log may have lost its end.
+    # A log without entries has none to compare with: it may be compacted to its end.
     end_is_unknown = is_broken or index > survey.last > 0
     if end_is_unknown:  # the leader of a later term was elected without this peer's vote
         to = LogId(hard.term + 1, index)
@@ -367,6 +375,7 @@ def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
 def _cut_plan(survey: Survey, applied: tuple[LogId, Membership], recovering: HardState) -> RepairPlan:
     """Return the plan that keeps the state, and the log up to its first damaged entry."""
     base = survey.base
+    # A state that is right at the base needs no entry to reach it.
     if base is not None and (survey.at_applied or base[0] == applied[0]):
         last = survey.good.index
     else:  # the good entries do not reach the state, so an empty log begins there
