@@ -281,8 +281,8 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
 def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
     """Yield the events in a group's entries, each once. They belong to the leader that appended the entry."""
     gid = group.gid
-    led = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "leader")}
-    followed = {event.term: event.other for event in journals if (event.gid, event.kind) == (gid, "follow")}
+    led = {event.term: event.other for event in journals if event.kind == "leader"}
+    followed = {event.term: event.other for event in journals if event.kind == "follow"}
     # The later sources win: a leader's own journal, and above all the first entry of its term.
     leaders = followed | led | group.leaders
     promotions = dict(_promotions(group, disks))

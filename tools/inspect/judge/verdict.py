@@ -265,8 +265,10 @@ def _seen(disk: Disk, group: Group | None) -> SeenPeer:
     if shape is None:
         return SeenPeer(disk.label, str(disk.place), gid, peer, running)
     # What the group has committed says nothing of a twin or an old disk, which may be of another history.
-    member = group is not None and any(other is disk for other in group.disks)
-    committed = group.commitment.through(shape) if group is not None and member else shape.commit
+    if group is not None and any(member is disk for member in group.disks):
+        committed = group.commitment.through(shape)
+    else:
+        committed = shape.commit
     return SeenPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, _crashes(disk))
 
 
